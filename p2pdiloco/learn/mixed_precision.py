@@ -150,18 +150,20 @@ def bf16_is_faster(
 
 @cache
 def _is_cpu_faster_in_bf16(clock: Callable[[], float]) -> bool:
-    """Times a product in both types. The result is cached, as emulated bf16 takes a second."""
+    """Times products in both types, but stops once bf16 has lost, since emulating it is slow."""
     probe = torch.nn.Linear(1024, 1024)
     inputs = torch.ones(1024, 1024)
 
-    def seconds(in_bf16: bool) -> float:
+    def seconds(in_bf16: bool, limit_s: float = math.inf) -> float:
         with torch.autocast("cpu", torch.bfloat16, enabled=in_bf16):
             probe(inputs).sum().item()
             start = clock()
             for _ in range(4):
                 probe(inputs).sum().item()
+                if clock() - start > limit_s:
+                    break
             return clock() - start
 
-    bf16_s = seconds(in_bf16=True)
     float32_s = seconds(in_bf16=False)
+    bf16_s = seconds(in_bf16=True, limit_s=float32_s)
     return SPEED_UP_MIN * bf16_s < float32_s

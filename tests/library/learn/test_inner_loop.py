@@ -246,11 +246,21 @@ def test_small_models_stay_in_float32() -> None:
     assert not bf16_is_faster(1_000_000, "cpu", clock=lambda: 0.0)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("seconds", "expected"), [((1.0, 2.0), True), ((1.0, 1.1), False)])
-def test_bf16_is_chosen_where_it_clearly_wins(seconds: tuple[float, float], expected: bool) -> None:
-    ticks = iter([0.0, seconds[0], 0.0, seconds[1]])
-    assert bf16_is_faster(10_000_000, "cpu", clock=lambda: next(ticks)) is expected
+@pytest.mark.parametrize(
+    ("float32_s", "expected", "num_in_bf16"), [(2.0, True, 5), (1.1, False, 5), (0.1, False, 2)]
+)
+def test_bf16_is_chosen_where_it_clearly_wins_and_not_timed_once_it_has_lost(
+    float32_s: float, expected: bool, num_in_bf16: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    products_s = []
+
+    def product(_layer: object, inputs: torch.Tensor) -> torch.Tensor:
+        products_s.append(1.0 if torch.is_autocast_enabled("cpu") else float32_s)
+        return inputs
+
+    monkeypatch.setattr(torch.nn.Linear, "forward", product)
+    assert bf16_is_faster(10_000_000, "cpu", clock=lambda: sum(products_s)) is expected
+    assert products_s.count(1.0) == num_in_bf16
 
 
 def test_bf16_steps_learn(text: Text) -> None:
