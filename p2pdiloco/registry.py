@@ -12,10 +12,13 @@ from functools import cache
 from importlib import metadata
 from importlib.util import find_spec
 from pkgutil import resolve_name
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 TaskName = str
 """A key of `TASK_DEFINITIONS`, or "PACKAGE:NAME"."""
+
+Preset = Literal["tiny", "small", "tiny-moe", "tiny-vit", "tiny-resnet"]
+"""The new models that a spec can name."""
 
 
 class NotInstalledError(ValueError):
@@ -103,6 +106,8 @@ TASK_DEFINITIONS["dpo"] = "tasks.definitions.dpo:DPO"
 TASK_DEFINITIONS["pictures"] = "tasks.definitions.pictures:PICTURES"
 TASK_DEFINITIONS["vision"] = "tasks.definitions.vision:VISION"
 TASK_DEFINITIONS["rl"] = "tasks.definitions.rl:RL"
+NAMED_TASKS = tuple(TASK_DEFINITIONS)
+"""The tasks that `--task` offers. The next one is chosen only by a script that attaches."""
 TASK_DEFINITIONS["script"] = "tasks.definitions.script:SCRIPT"
 
 

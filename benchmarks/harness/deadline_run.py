@@ -9,13 +9,14 @@ from dataclasses import dataclass, field, replace
 
 from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER
 from benchmarks.harness.virtual_swarm import VirtualSwarm
+from p2pdiloco.limits.times import Deadline
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.duration import EXPORT_LOADS
 from p2pdiloco.protocol.deadline import MoveEnd
 from p2pdiloco.protocol.signed.orders import OrderBody, Start
 from p2pdiloco.simulation.world import EPOCH_S
 from p2pdiloco_daemon.owner.bootstrap_peer.deadline_keeper import DeadlineKeeper
-from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline, TimeLimit
+from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import TimeLimit
 from p2pdiloco_daemon.owner.preflight.forecast import WorkForecast
 from p2pdiloco_daemon.system.waiting import in_background, is_set_within
 

@@ -28,6 +28,16 @@ _UNIT_S = {
 
 
 @dataclass(frozen=True, slots=True)
+class Deadline:
+    """The time by which the model is to be exported."""
+
+    text: str
+    """The value of `--until`."""
+    set_at: float
+    due_at: float
+
+
+@dataclass(frozen=True, slots=True)
 class Hours:
     """The times of each day at which a node may run, in local time."""
 

@@ -4,9 +4,9 @@
 draft leaves out. `sameness.py` decides whether a draft describes an existing run.
 """
 
-from p2pdiloco.recipes.advice import draft_warnings, learning_rate_warning, merge_rule_warning
-from p2pdiloco.recipes.drafts import fine_tuning, for_images, for_rl
-from p2pdiloco.recipes.resolve import with_defaults
+lazy from p2pdiloco.recipes.advice import draft_warnings, learning_rate_warning, merge_rule_warning
+lazy from p2pdiloco.recipes.drafts import fine_tuning, for_images, for_rl
+lazy from p2pdiloco.recipes.resolve import with_defaults
 
 __all__ = [
     "draft_warnings",

@@ -7,8 +7,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pdiloco.recipes.current import fine_tuning_rate, rl_rate
-from p2pdiloco.spec import (
+lazy from p2pdiloco.recipes.current import fine_tuning_rate, rl_rate
+lazy from p2pdiloco.spec import (
     AdapterSpec,
     DataSpec,
     InnerSpec,
@@ -20,7 +20,7 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
-from p2pdiloco.spec.task import task_traits
+lazy from p2pdiloco.spec.task import task_traits
 
 FINE_TUNING_EPOCHS = 3
 """The usual number of epochs, as in the trainers of transformers and TRL."""

@@ -5,6 +5,7 @@ spec as TOML, which `toml.py` reads. Members receive it as signed bytes, which `
 `task.py` says how a task declares its own keys and rules.
 """
 
+from p2pdiloco.registry import Preset
 from p2pdiloco.spec.data import (
     CLASSES_MAX,
     IMAGE_KEYS,
@@ -22,7 +23,7 @@ from p2pdiloco.spec.genesis import (
     RunFile,
     TensorLayout,
 )
-from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec, Preset
+from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import TRAJECTORY_TOKENS_MAX, RlSpec
 from p2pdiloco.spec.run import EndSpec, LimitsSpec, RunSpec, SecuritySpec

@@ -4,9 +4,9 @@ from typing import Literal, Self
 
 from pydantic import Field, model_validator
 
+from p2pdiloco.registry import Preset
 from p2pdiloco.spec.section import ModelConfig, Section, Share
 
-Preset = Literal["tiny", "small", "tiny-moe", "tiny-vit", "tiny-resnet"]
 VISION_PRESETS: tuple[Preset, ...] = ("tiny-vit", "tiny-resnet")
 
 

@@ -12,7 +12,6 @@ The body may name the relays at which the run's tunnels meet, the person that th
 few members as `contacts`, and the owner's `rendezvous`. Unknown keys are ignored.
 """
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -43,9 +42,6 @@ INVITE_LENGTH_MAX = 8192
 
 BOOTSTRAPS_MAX = 16
 """The most addresses in an invite: enough for several peers with a LAN and a public address."""
-
-_MENTION = re.compile(r"p2pdiloco\s*(?::|%3A)", re.IGNORECASE)
-"""Matches `PREFIX`, also in another case, with white space before the colon, or URL-encoded."""
 
 _VERSION = 2
 _OTHER_VERSION = "this invite was made by another version of p2pdiloco"
@@ -174,10 +170,6 @@ def read_invite(text: str) -> Invite:
     return invite
 
 
-def mentions_invite(text: str) -> bool:
-    return _MENTION.search(tokens.plain(text)) is not None
-
-
 def find_invite(text: str) -> str:
     """Returns the one undamaged invite in pasted text, in its original form, or raises UserError.
 
@@ -186,7 +178,7 @@ def find_invite(text: str) -> str:
     base64.
     """
     # Each candidate is the text that follows one occurrence of the prefix.
-    _, *candidates = _MENTION.split(tokens.plain(text))
+    _, *candidates = tokens.INVITE_MENTION.split(tokens.plain(text))
     if not candidates and "p2pdiloco-relay:" in text:
         raise UserError(
             "this is a relay's ticket, not an invite; it is for the run's owner: "

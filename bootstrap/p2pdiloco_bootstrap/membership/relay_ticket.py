@@ -13,12 +13,7 @@ import msgpack
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership import tokens
 from p2pdiloco_bootstrap.membership.identity import Identity, public_key_of
-from p2pdiloco_bootstrap.membership.invite import (
-    BOOTSTRAPS_MAX,
-    INVITE_LENGTH_MAX,
-    mentions_invite,
-    unpack_or_none,
-)
+from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX, INVITE_LENGTH_MAX, unpack_or_none
 
 PREFIX = "p2pdiloco-relay:"
 
@@ -54,7 +49,7 @@ def read_ticket(text: str) -> RelayTicket:
     """Reads the ticket in pasted text. Raises UserError."""
     _, *candidates = _MENTION.split(tokens.plain(text[:INVITE_LENGTH_MAX]))
     if not candidates:
-        got = "an invite" if mentions_invite(text) else repr(text.strip()[:40])
+        got = "an invite" if tokens.mentions_invite(text) else repr(text.strip()[:40])
         raise UserError(
             f"expected the line starting with {PREFIX!r} that `p2pdiloco relay` prints on the "
             f"relay's machine, got {got}"

@@ -7,6 +7,9 @@ from hashlib import blake2b
 
 import msgpack
 
+INVITE_MENTION = re.compile(r"p2pdiloco\s*(?::|%3A)", re.IGNORECASE)
+"""Matches an invite's prefix, also in another case, with space before the colon, or URL-encoded."""
+
 _CHECKSUM_BYTES = 4
 _MARKUP = re.compile(r"\x1b\[[\d;]*[A-Za-z~]|&[a-z]{2,4};|</?(?:br|wbr|p|div) ?/?>|\\r|\\n")
 """Matches a terminal's colour codes, and the line breaks and entities of HTML and JSON."""
@@ -18,6 +21,10 @@ def plain(text: str) -> str:
     """Removes the markup and the invisible characters that chats and mails add."""
     visible = "".join(c for c in text if unicodedata.category(c) != "Cf")
     return _MARKUP.sub(" ", unicodedata.normalize("NFKC", visible).translate(_DASHES))
+
+
+def mentions_invite(text: str) -> bool:
+    return INVITE_MENTION.search(plain(text)) is not None
 
 
 def undamaged_start(text: str) -> str | None:

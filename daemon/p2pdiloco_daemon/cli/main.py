@@ -16,7 +16,7 @@ from p2pdiloco_daemon.system.log_file import close_log_file, write_to_log_file
 from p2pdiloco_daemon.system.output import queue_output
 from p2pdiloco_daemon.system.processes.command import enable_events, hide_secrets, send_event
 from p2pdiloco_daemon.system.terminal import as_printed, choose_output, print_event, printing_events
-lazy from p2pdiloco_daemon.cli.pasted_invite import with_whole_invite  # It needs pydantic.
+lazy from p2pdiloco_daemon.cli.pasted_invite import with_whole_invite  # It needs msgpack.
 
 _DAEMONS = {"bootstrap", "demo", "join", "relay", "train"}
 """The long-running commands, which must keep running even if their output blocks or fails."""

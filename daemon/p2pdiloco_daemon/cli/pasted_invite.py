@@ -8,7 +8,8 @@ import re
 from collections.abc import Sequence
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.membership.invite import PREFIX, find_invite, mentions_invite
+from p2pdiloco_bootstrap.membership.tokens import mentions_invite
+lazy from p2pdiloco_bootstrap.membership.invite import PREFIX, find_invite
 
 WORDS_MAX = 128
 """The most arguments that are joined into one invite.

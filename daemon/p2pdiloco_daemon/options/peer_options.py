@@ -16,8 +16,8 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.options.flags import Argument, Flag, annotations_of, flag_of
 from p2pdiloco_daemon.options.shared import SupervisedOptions
-from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.layout import JOIN_FILE, OPTIONS_FILE
+lazy from p2pdiloco_daemon.storage.join_options import remembered_options
 
 NOT_IN_ARGV = "not in argv"
 """The annotation of a field that is never written to a command line."""

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.memory.fit import stored_precision
-from p2pdiloco.spec import RunSpec
+lazy from p2pdiloco.models.memory.fit import stored_precision
+lazy from p2pdiloco.spec import RunSpec
 
 TORCH = "torch"
 """The built-in backend, `rollout.engine`."""

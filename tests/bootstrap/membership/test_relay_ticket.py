@@ -6,8 +6,9 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import make_invite, mentions_invite, read_invite
+from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_ticket import PREFIX, RelayTicket, read_ticket, secret_of
+from p2pdiloco_bootstrap.membership.tokens import mentions_invite
 
 RELAY = Identity.from_secret(bytes(range(32)))
 TICKET = RelayTicket(RELAY.peer_id, ("/ip4/44.128.1.2/tcp/8601",), secret_of(RELAY))

@@ -114,3 +114,9 @@ def test_the_list_of_commands_imports_none_of_them(flag: str) -> None:
 @pytest.mark.parametrize("flag", ["-h", "--help"])
 def test_no_help_imports_torch_or_what_is_built_on_it(flag: str) -> None:
     assert modules_imported_by(flag, COMMANDS) & {"torch", "transformers", "hivemind"} == set()
+
+
+def test_the_help_of_train_and_join_imports_only_what_declares_their_options() -> None:
+    modules = modules_imported_by("-h", ["train", "join"])
+    assert modules & {"numpy", "rich", "cryptography"} == set()
+    assert "p2pdiloco.protocol.state" not in modules

@@ -14,7 +14,6 @@ from typing import Annotated, ClassVar
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.settings import BOOTSTRAP_PEER_NAMES
-from p2pdiloco.spec import WAIT_FOR_MAX
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 from p2pdiloco_daemon.network.ports import port_number
 from p2pdiloco_daemon.options.flags import Flag
@@ -29,6 +28,7 @@ from p2pdiloco_daemon.options.shared import (
     limit_flags,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import meeting_place
+lazy from p2pdiloco.spec import WAIT_FOR_MAX
 
 PORT = 8600
 """The bootstrap peer's default port. It is fixed, so that there is one number to forward."""
@@ -69,7 +69,7 @@ class BootstrapOptions(PeerOptions):
         Flag(
             "hold the first step until N machines are ready; yours counts if it trains, and "
             "`p2pdiloco start` starts without the missing ones",
-            parse=count_of("members", WAIT_FOR_MAX),
+            parse=lambda text: count_of("members", WAIT_FOR_MAX)(text),  # The help needs no spec.
             metavar="N",
             default_help="each starts when it is ready",
             section=_PEER,

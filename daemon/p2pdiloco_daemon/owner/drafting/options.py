@@ -13,14 +13,14 @@ from typing import Annotated, Any, Literal, Self
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
-from p2pdiloco.registry import TASK_DEFINITIONS
-from p2pdiloco.spec import Preset, RunSpec
-from p2pdiloco.spec.task import checked_data_task, data_task_names, task_traits
-from p2pdiloco.spec.toml import flatten, with_keys
+from p2pdiloco.registry import NAMED_TASKS, TASK_DEFINITIONS, Preset
 from p2pdiloco_daemon.options.flags import Flag, Options
 from p2pdiloco_daemon.options.numbers import positive_number_of, token_count
 from p2pdiloco_daemon.options.shared import MAX_TOKENS, READING
-from p2pdiloco_daemon.upgrade.run_file import RETIRED_KEYS
+lazy from p2pdiloco.spec import RunSpec
+lazy from p2pdiloco.spec.task import checked_data_task, task_traits
+lazy from p2pdiloco.spec.toml import flatten, with_keys
+lazy from p2pdiloco_daemon.upgrade.run_file import RETIRED_KEYS
 
 _ROW_SHAPES: tuple[tuple[str, ...], ...] = (
     ("data.prompt_column", "data.completion_column"),
@@ -35,8 +35,6 @@ COLUMN_KEYS = tuple(dict.fromkeys(key for shape in _ROW_SHAPES for key in shape)
 
 END_KEYS = ("end.tokens", "end.epochs")
 """The spec keys that `--end-tokens` and `--epochs` stand for."""
-
-_BUILT_IN_TASKS = (*data_task_names(), "rl")
 
 _MODEL = "the model and the task"
 _DATA = "the data"
@@ -95,11 +93,11 @@ _SETTING_FLAGS = tuple(
 
 def _task_name(name: str) -> str:
     """Accepts a built-in task, or one that an installed package offers."""
-    if name in _BUILT_IN_TASKS:
+    if name in NAMED_TASKS:
         return name
     if not TASK_DEFINITIONS.is_extension(name):
         raise argparse.ArgumentTypeError(
-            f"invalid choice: {name!r} (choose from {', '.join(_BUILT_IN_TASKS)}, or PACKAGE:NAME)"
+            f"invalid choice: {name!r} (choose from {', '.join(NAMED_TASKS)}, or PACKAGE:NAME)"
         )
     try:
         return checked_data_task(name)
@@ -167,7 +165,7 @@ class DraftOptions(Options):
     task: Annotated[
         str | None,
         Flag(
-            f"{', '.join(_BUILT_IN_TASKS)}; chat is SFT, dpo learns from preference pairs, "
+            f"{', '.join(NAMED_TASKS)}; chat is SFT, dpo learns from preference pairs, "
             "pictures from chats about pictures, and rl from the rewards in --code. PACKAGE:NAME "
             "is the task of an installed package",
             parse=_task_name,

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Annotated, Any, Self
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.times import read_instant
+from p2pdiloco.limits.times import Deadline, read_instant
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.options.flags import Flag, Nested, Operand, Options, with_dashes
 from p2pdiloco_daemon.options.shared import (
@@ -22,11 +22,10 @@ from p2pdiloco_daemon.options.shared import (
     directory_path,
     invite_name,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.training.rollout_backends import VLLM
-from p2pdiloco_daemon.workflows.export.launch import Repository, repository_of
+lazy from p2pdiloco_daemon.workflows.export.launch import Repository, repository_of
 
 NODE_FIELDS = (
     *("limits", "serve", "rollout_backend", "pacing_target", "device", "devices", "shard"),

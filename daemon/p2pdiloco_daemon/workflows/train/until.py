@@ -18,13 +18,12 @@ from typing import TYPE_CHECKING, Self
 
 from p2pdiloco.display import rough_duration
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.times import Hours, instant_text, is_time_of_day
+from p2pdiloco.limits.times import Deadline, Hours, instant_text, is_time_of_day
 from p2pdiloco.planning.duration import Work, forecast_duration
 from p2pdiloco.protocol.deadline import amount_of_run, is_overruled, least_total_s, share_that_fits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.member.saved_progress import SavedProgress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import (
-    Deadline,
     DeadlineFile,
     TimeLimit,
     is_deadline_damaged,

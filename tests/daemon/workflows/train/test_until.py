@@ -14,13 +14,13 @@ import pytest
 from saved_runs import END_TOKENS, SavedRun
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.times import read_hours
+from p2pdiloco.limits.times import Deadline, read_hours
 from p2pdiloco.protocol.deadline import MoveEnd
 from p2pdiloco.protocol.signed.orders import Amendment, Finish, Order, Start
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.deadline_keeper import DeadlineSigner
-from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline, move_end
+from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import move_end
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import DEADLINE_FILE, SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.preflight.forecast import WorkForecast, keep_work_forecast

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
+from p2pdiloco.limits.times import Deadline
 from p2pdiloco.planning.duration import Work
 from p2pdiloco.protocol.deadline import amendment_to_move
 from p2pdiloco.protocol.signed.orders import Order
@@ -16,15 +17,6 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import DEADLINE_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.storage.files import read_json, write_json
-
-
-class Deadline(BaseModel, frozen=True):
-    """The time by which the model is to be exported. Times are Unix timestamps."""
-
-    text: str
-    """The value of `--until`."""
-    set_at: float
-    due_at: float
 
 
 class TimeLimit(NamedTuple):
