@@ -34,8 +34,9 @@ from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.into_ollama import ollama_step, put_into_ollama
 from p2pdiloco_daemon.member.learning import Learning
 from p2pdiloco_daemon.member.next_run import lead_to_report
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.option_checks import require_suitable
-from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
 from p2pdiloco_daemon.member.provision.peers import Donors
 from p2pdiloco_daemon.member.provision.provisioner import (

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.member.following.node_chain import history_of
 from p2pdiloco_daemon.member.following.run_watch import leave_if_given_up
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.next_run import take_spec
-from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.parts import LocalRequests, NodeParts, limited_network
 from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.network.client import Exchange

@@ -12,7 +12,7 @@ from p2pdiloco_daemon.member.context import NodeContext, find_spec, node_context
 from p2pdiloco_daemon.member.delivery_lease import deadline_words, lease_ended
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.into_ollama import ollama_step
-from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.own_result import stored_result
 from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
 from p2pdiloco_daemon.member.result_fetch import ResultFetch

@@ -18,7 +18,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.member.cut_off import pause_while_cut_off
-from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.own_result import OwnResult
 from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.member.workloads.interface import Resources, Workload

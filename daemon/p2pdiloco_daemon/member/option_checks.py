@@ -10,7 +10,8 @@ from pathlib import Path
 from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.member.node_options import NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.network.ports import announced_addresses
 from p2pdiloco_daemon.storage.node_directory import joined_run
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver

@@ -37,9 +37,6 @@ from p2pdiloco_daemon.options.shared import (
 )
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS
-from p2pdiloco_daemon.system.processes.forkserver import Forkserver
-from p2pdiloco_daemon.training.compute_options import ComputeOptions
-from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 from p2pdiloco_daemon.training.rollout_backends import BACKENDS, TORCH
 
 PREFIX_DIGITS_MIN = 12
@@ -420,25 +417,3 @@ class JoinOptions(PeerOptions):
         defaults = {name: getattr(type(self), name) for name in of_this_run}
         given = self.given.difference(of_this_run)
         return replace(self.for_successor(), dir=directory, given=given, **defaults)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeOptions:
-    """The flags of a running node, and what is derived from them."""
-
-    flags: JoinOptions
-    compute: ComputeOptions = field(default_factory=ComputeOptions)
-    announced: tuple[str, ...] = ()
-    """The multiaddrs of `--announce`."""
-    base: Path | None = None
-    """The folder of `--base`, which is known to exist."""
-    idle_gpus: tuple[str, ...] = ()
-    """Why the node has taken the CPU although the machine has a GPU."""
-    forkserver: Forkserver | None = None
-    """The forkserver that starts learners and rollout workers quickly, if there is one."""
-    preloader: Preloader = field(default_factory=Preloader, compare=False)
-    """Under `train`, the check's process waits here to become the first learner."""
-
-    @property
-    def directory(self) -> Path:
-        return self.flags.directory

@@ -118,5 +118,5 @@ def test_no_help_imports_torch_or_what_is_built_on_it(flag: str) -> None:
 
 def test_the_help_of_train_and_join_imports_only_what_declares_their_options() -> None:
     modules = modules_imported_by("-h", ["train", "join"])
-    assert modules & {"numpy", "rich", "cryptography"} == set()
+    assert modules & {"numpy", "rich", "cryptography", "pydantic"} == set()
     assert "p2pdiloco.protocol.state" not in modules

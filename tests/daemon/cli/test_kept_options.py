@@ -15,8 +15,9 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.member import process as node_process
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.option_checks import require_suitable
-from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.process import _train
 from p2pdiloco_daemon.member.standby import StandbyOutcome
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options

@@ -34,8 +34,9 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.genesis import TensorLayout
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.option_checks import require_suitable
-from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.provision.child_calls import FirstStatesRequest
 from p2pdiloco_daemon.member.provision.first_states_process import write_first_states
 from p2pdiloco_daemon.owner.preflight import draft_check

@@ -28,7 +28,7 @@ from p2pdiloco_bootstrap.http.peer_api import MESSAGE_BYTES_MAX, add_files
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, new_application
-from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.provision.base_model import BaseFetcher, bulk_files
 from p2pdiloco_daemon.member.provision.first_states import FirstStates
 from p2pdiloco_daemon.member.provision.own_data import own_paths, tokenize

@@ -10,7 +10,7 @@ from aiohttp import web
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.genesis import CODE_FILE
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.member.provision.provisioner import Fetch
 from p2pdiloco_daemon.member.workloads.interface import Resources

@@ -9,7 +9,7 @@ from functools import partial
 from aiohttp import web
 
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.member.workloads.interface import Resources, Workload
 from p2pdiloco_daemon.status import view

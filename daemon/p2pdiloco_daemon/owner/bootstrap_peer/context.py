@@ -10,7 +10,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
 from p2pdiloco_daemon.limits.record import ControlState
 from p2pdiloco_daemon.member.learning import Learning
-from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import TimeLimit
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (

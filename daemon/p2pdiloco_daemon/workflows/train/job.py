@@ -22,6 +22,7 @@ from p2pdiloco.limits.settings import Limits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.option_checks import (
     chosen_devices,
     compute_options,
@@ -31,7 +32,7 @@ from p2pdiloco_daemon.member.option_checks import (
     require_precision,
     require_suitable,
 )
-from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     OWNER_NAME,
     RELAY_INVITE,

@@ -29,8 +29,9 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import (
     send_body,
     serving_on_tcp,
 )
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.option_checks import require_suitable
-from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.provision import base_model, hub_files, peers, provisioner, shards
 from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.network.client import Exchange

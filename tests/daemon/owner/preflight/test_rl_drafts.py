@@ -20,8 +20,9 @@ from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco.tasks.rl.rules import limits_of
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.option_checks import require_suitable
-from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.preflight.machines import Admission, is_better, machines_in_4bit
 from p2pdiloco_daemon.training import compute_options

@@ -32,8 +32,9 @@ from p2pdiloco.spec import (
     SyncSpec,
     TensorLayout,
 )
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.option_checks import require_suitable
-from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES, estimate_memory

@@ -2,8 +2,9 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec, SyncSpec
+from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.option_checks import require_suitable
-from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 
 CALIBRATED = SyncSpec(pacing="calibrated", slack_steps=4)
