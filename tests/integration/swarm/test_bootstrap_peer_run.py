@@ -213,7 +213,10 @@ def test_a_run_without_an_end_deals_its_shards_exports_an_average_and_cools_down
         assert "at the members' present speed" in capsys.readouterr().out
         final = [exported(finished(node), node.directory.with_suffix(".model")) for node in nodes]
         assert len({*final}) == 1 and average not in final
-        assert "it is the newest merged model" in capsys.readouterr().out
+        assert "it is the run's result" in capsys.readouterr().out
+        newest = tmp_path / "newest"
+        assert main(["export", str(newest), "--newest", "--from", str(nodes[0].directory)]) == 0
+        assert (newest / "model.safetensors").read_bytes() == final[0]
     for node in nodes:
         read = json.loads((node.directory / "node.json").read_text())["core"]["read"]
         assert 1 <= len(read) // 2 <= 6, "about one span for each member"
