@@ -13,8 +13,11 @@ from types import MappingProxyType
 from p2pdiloco import views
 from p2pdiloco.pacing.pacer import Latency, NextSync
 from p2pdiloco.pacing.pauses import PauseAllowance
-from p2pdiloco.protocol.ending import Ending, lacks_model
+from p2pdiloco.protocol import rollback
+from p2pdiloco.protocol.ending import Ending, is_agreed, lacks_model
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning import pace
+from p2pdiloco.protocol.learning.learner import is_loaded, is_loading, is_training
 from p2pdiloco.protocol.learning.speed import (
     SpeedBounds,
     is_behind,
@@ -29,6 +32,7 @@ from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.signed.orders import Roster, RosterEntry, targets_of
 from p2pdiloco.protocol.state import Term
+from p2pdiloco.protocol.state_fetcher import returns_to_fallback
 from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import Head, Heartbeat, Seal, Speed
 from p2pdiloco.strategies.base import Strategy
@@ -56,19 +60,19 @@ class CoreReader:
         state = self._state
         return views.ProgressView(
             awaits_start=state.awaits_start,
-            why_not_started=state.awaited,
+            why_not_started=state.why_not_started,
             tokens_merged=self._strategy.tokens_merged,
             end_tokens=state.end_tokens,
             pauses_learner=state.pauses_learner,
             running_s=state.running_s,
-            epoch=state.epoch,
-            rollback_targets=tuple(targets_of(state.rollback)),
-            is_rolling_back=bool(state.going_back),
+            epoch=rollback.epoch(state),
+            rollback_targets=tuple(targets_of(rollback.newest(state))),
+            is_rolling_back=bool(state.rolling_back),
             is_changing_lineage=state.change is not None,
             has_unchecked_work=bool(state.trial.kept_unchecked),
             is_ending=state.is_ending,
             is_drained=state.end.is_drained,
-            is_agreed=state.is_agreed,
+            is_agreed=is_agreed(state),
             is_final=state.is_ending and self._ending.is_final,
             lacks_final_model=lacks_model(state),
             was_here_before_end=state.end.was_here_before,
@@ -87,13 +91,14 @@ class CoreReader:
         """Returns the sum of the members' speeds, and the time left that follows from it."""
         state = self._state
         heard = state.membership.recent_heartbeats(state.now)
-        claims = {m.peer: speed_in(h) for m, h in heard if state.counts_as_training(m)}
-        if state.is_training and state.is_loaded:
+        training = [(m, h) for m, h in heard if state.membership.counts_as_training(m, state.now)]
+        claims = {member.peer: speed_in(heartbeat) for member, heartbeat in training}
+        if is_training(state) and is_loaded(state):
             claims[state.me] = state.speed or Speed(0.0, is_rough=True)
         scale = 1.0
         if len(heard) >= SAMPLE_MAX and claims:  # Each member of the sample stands for several.
-            scale = (len(state.training_peers) + state.is_training) / len(claims)
-        is_loading = state.is_loading or any(heartbeat.is_loading for _, heartbeat in heard)
+            scale = (len(state.membership.training(state.now)) + is_training(state)) / len(claims)
+        is_any_loading = is_loading(state) or any(heartbeat.is_loading for _, heartbeat in heard)
         are_steady = all(each.tokens_per_s and not each.is_rough for each in claims.values())
         speeds = self._speed_bounds.apply(claims)
         members = tuple(each.tokens_per_s for each in speeds if each.tokens_per_s)
@@ -108,7 +113,7 @@ class CoreReader:
             tokens_per_s=tokens_per_s,
             is_measured=is_measured,
             left_s=left_s,
-            is_complete=are_steady and not is_loading,
+            is_complete=are_steady and not is_any_loading,
         )
 
     def pause_allowance(self) -> PauseAllowance | None:
@@ -140,11 +145,11 @@ class CoreReader:
             version=register.version,
             newest_seen=register.newest_seen,
             steps=register.steps,
-            steps_on_version=state.local_steps(register),
+            steps_on_version=register.local_steps,
             is_fetching=register.busy,
             is_catching_up=register.pursuit is not None,
-            is_rolling_back=index in state.going_back,
-            returns_to_fallback=state.returns_to_fallback(index),
+            is_rolling_back=index in state.rolling_back,
+            returns_to_fallback=returns_to_fallback(state, index),
             is_diverged=register.distrusted,
             times_damaged=register.damaged,
             mended_at=register.mended_at,
@@ -158,19 +163,19 @@ class CoreReader:
         state = self._state
         decays = state.config.decays and state.end_tokens
         return views.TrainingView(
-            is_ready=state.ready,
-            is_loading=state.is_loading,
+            is_ready=state.is_ready,
+            is_loading=is_loading(state),
             is_settling=state.settling,
             has_learner=state.has_learner,
             is_learner_alive=state.learner_alive,
-            is_stalled=state.standstill.is_stalled,
+            is_stalled=state.stall.is_stalled,
             step_s=state.step_s,
-            update_s=state.least_steps * state.step_s,
+            update_s=pace.least_steps(state) * state.step_s,
             tokens_per_s=state.speed.tokens_per_s if state.speed else 0.0,
             learning_speed=learning_speed(state),
             is_behind=is_behind(state),
             uplink_mb_s=state.uplink_mb_s,
-            is_uplink_too_slow=state.cannot_help,
+            is_uplink_too_slow=state.is_uplink_too_slow,
             decay=decay_at(state.learner.run_tokens, state.end_tokens) if decays else None,
             member_factor=state.learner.member_factor if state.config.has_member_rates else None,
             amendment=state.learner.amendment,
@@ -199,14 +204,14 @@ class CoreReader:
     def rounds(self) -> views.RoundsView:
         state = self._state
         with state.restoring_caches():
-            pace_s = state.pace_s()
+            period_s = pace.period_s(state)
         return views.RoundsView(
             recent=tuple(state.rounds),
             num_merges=state.merges,
             plan=state.plan,
-            period_s=state.times.inner_steps * pace_s,
+            period_s=period_s,
             work_s=state.work_s,
-            num_ready=len(state.ready_peers) + state.ready,
+            num_ready=len(state.ready_peers) + state.is_ready,
             lacks_quorum=state.lacks_quorum,
         )
 
@@ -235,11 +240,11 @@ class CoreReader:
         )
 
     def _next_sync(self, register: FragmentProgress) -> NextSync:
-        opens, closes = self._state.window(register)
+        opens, closes = pace.window(self._state, register)
         decision = self._state.pacer.decisions.get(register.index)
         return NextSync(
             fragment=register.index,
-            steps=self._state.local_steps(register),
+            steps=register.local_steps,
             opens=opens,
             closes=closes,
             asks_for_time=register.asks_for_time,
@@ -291,14 +296,14 @@ class CoreReader:
 
     def count_training(self) -> int:
         """Returns the number of other members that train now."""
-        return len(self._state.training_peers)
+        return len(self._state.membership.training(self._state.now))
 
     def is_alive(self, peer: PeerId) -> bool:
         """Returns whether the peer is a live member, or this node."""
         return self._state.is_alive(peer)
 
     def credential_of(self, peer: PeerId) -> Credential | None:
-        return self._state.credential_of(peer)
+        return self._state.keyring.credential_of(peer)
 
     def defences(self) -> views.DefencesView:
         state = self._state
@@ -322,12 +327,12 @@ class CoreReader:
             is_alive=member.alive(state.now),
             has_left=member.left,
             is_ready=member.ready,
-            is_training=state.counts_as_training(member),
+            is_training=state.membership.counts_as_training(member, state.now),
             is_loading=member.alive(state.now) and bool(heartbeat and heartbeat.is_loading),
             is_owner=heartbeat.is_owner if heartbeat else serves_genesis,
             has_learner=heartbeat.has_learner if heartbeat else not serves_genesis,
             is_flagged=member.peer in state.faulty,
-            is_trusted=state.cooled_down(member.peer),
+            is_trusted=state.is_trusted(member.peer),
             uplink_mb_s=member.uplink_mb_s,
         )
 

@@ -27,7 +27,7 @@ from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learning import learner, steering
+from p2pdiloco.protocol.learning import learner, pace, steering
 from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.learning.dealer import Dealer
 from p2pdiloco.protocol.learning.speed import (
@@ -40,10 +40,12 @@ from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.presence.attendance import Attendance
 from p2pdiloco.protocol.presence.common_start import CommonStart
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.signed.credentials import Keyring
 from p2pdiloco.protocol.signed.lineage import Chain, Record, Signer, unpack_record
 from p2pdiloco.protocol.signed.orders import Order, OrderLog
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco.protocol.suspicion import Accusation
+from p2pdiloco.protocol.state_fetcher import better_heads
+from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.trust import invites, verdicts
 from p2pdiloco.protocol.wire import SEAL, Heartbeat, Left, Message, Ordered
 from p2pdiloco.strategies.base import Strategy
@@ -96,16 +98,25 @@ class Node:
         held = list(chains) or [None] * num_fragments
         registers = [FragmentProgress(p, chain) for p, chain in enumerate(held)]
         strategy = strategy_of(config)
+        keyring = Keyring(config.me, config.credential if config.is_robust else None)
         self.state = strategy.state_type(
-            config,
-            signer,
-            rng,
-            now,
-            registers,
-            Membership(config.me, trusts_hearsay=not config.is_robust),
-            Ledger(num_fragments),
-            Pacer(policy_called(config.pacing, rng, config.pacing_tokens)),
+            config=config,
+            signer=signer,
+            rng=rng,
+            started_at=now,
+            now=now,
+            registers=registers,
+            membership=Membership(
+                config.me,
+                trusts_hearsay=not config.is_robust,
+                member_of=keyring.member_of if config.is_robust else None,
+            ),
+            keyring=keyring,
+            evidence=Evidence(member_of=keyring.member_of),
+            ledger=Ledger(num_fragments),
+            pacer=Pacer(policy_called(config.pacing, rng, config.pacing_tokens)),
             orders=orders,
+            has_learner=config.has_learner,
             awaits_start=config.wait_for > 0 and not has_started,
         )
         self.strategy = strategy(self.state)
@@ -137,11 +148,11 @@ class Node:
         state.now = now
         self.history.append((now, event))
         was_ending = state.is_ending
-        if not state.gone:
+        if not state.has_left:
             self.ending.update()
             self.strategy.before_event()
             self._dispatch(event)
-        if not state.gone:
+        if not state.has_left:
             self._after_event(event, was_ending)
             self._poll()
         actions = state.out
@@ -151,7 +162,7 @@ class Node:
     @property
     def deadline(self) -> float | None:
         """The time at which `handle` must be called with Woke; None after leaving."""
-        if self.state.gone:
+        if self.state.has_left:
             return None
         heartbeat_at = self.strategy.heartbeats.deadline
         round_at = self.strategy.deadline
@@ -170,7 +181,7 @@ class Node:
     def condition(self) -> Condition:
         """What the node is doing, as its status reports it."""
         state = self.state
-        if state.gone:
+        if state.has_left:
             return Condition.LEFT
         if not all(r.chain for r in state.registers):
             return Condition.FETCHING
@@ -181,7 +192,9 @@ class Node:
         if state.settling:
             return Condition.SETTLED
         heard = state.membership.ready(state.now)
-        alone = not any(state.counts_as_training(member) for member, _ in heard)
+        alone = not any(
+            state.membership.counts_as_training(member, state.now) for member, _ in heard
+        )
         return Condition.ISOLATED if alone else Condition.TRAINING
 
     @property
@@ -215,7 +228,7 @@ class Node:
             "seal": SEAL.dump_python(state.end.seal, mode="json"),
             "partners": self.ending.partners_to_save(),
             "waits": self.attendance.save(),
-            "several_invites": state.has_several_invites,
+            "several_invites": state.keyring.has_several_invites,
             "started": state.config.wait_for > 0 and not state.awaits_start,
             "read": self.dealer.save() if self.dealer else [],
         }
@@ -230,7 +243,7 @@ class Node:
     def _is_fragment_settled(self, register: FragmentProgress) -> bool:
         """Returns whether a fragment is idle, at its newest head, and installed in any learner."""
         state = self.state
-        if register.busy or state.better_heads(register):
+        if register.busy or better_heads(state, register):
             return False
         return register.installed == register.version or not state.learner_alive
 
@@ -240,7 +253,7 @@ class Node:
         That is the proofs of their false merges, their token counts in gossip, and what the end of
         the run needs: with which model they have ended, and which of them to wait for.
         """
-        self.state.has_several_invites = bool(saved.get("several_invites"))
+        self.state.keyring.has_several_invites = bool(saved.get("several_invites"))
         self.state.end.confirmed = list(saved.get("confirmed", ()))
         self.state.end.agreed = list(saved.get("agreed", ()))
         self.state.end.seal = SEAL.validate_python(saved.get("seal"))
@@ -444,7 +457,7 @@ class Node:
         if self._genesis_at is None or state.now < self._genesis_at:
             return
         for register in state.registers:
-            if register.chain is None and not state.better_heads(register):
+            if register.chain is None and not better_heads(state, register):
                 for donor in state.config.genesis_donors:
                     self.strategy.fetcher.ask(register, donor)
 
@@ -482,7 +495,7 @@ class Node:
         # The strategy goes first, so that an announcement includes any new request for time.
         self.strategy.handle(event)
         for register, steps in zip(state.registers, before, strict=True):
-            if steps < state.window(register).opens <= register.steps:
+            if steps < pace.window(state, register).opens <= register.steps:
                 self.strategy.announce_due(register)
 
     def _leave(self) -> None:
@@ -490,7 +503,7 @@ class Node:
         state = self.state
         for peer in self._peers_to_notify(self.strategy.leave()):
             state.send(peer, Left(incarnation=state.config.incarnation))
-        state.gone = True
+        state.has_left = True
 
     def _peers_to_notify(self, waiting: Sequence[PeerId]) -> list[PeerId]:
         """Returns the live members, or in a large swarm those `waiting` for us and a sample."""

@@ -4,6 +4,7 @@ import random
 from dataclasses import dataclass
 from functools import partial
 
+from p2pdiloco.protocol import rollback
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Finish, Rollback, Target
 from p2pdiloco.simulation import faults
@@ -114,7 +115,7 @@ def _time_until_held(world: World, body: Rollback, limit: float) -> dict[PeerId,
         if world.now > limit:
             raise world.checkers.broken(waiting[0].name, "it does not go back")
         for machine in waiting:
-            if machine.node and machine.node.state.epoch == epoch:
+            if machine.node and rollback.epoch(machine.node.state) == epoch:
                 heard_at.setdefault(machine.name, world.now)
                 if _holds(world, machine, body, epoch):
                     took_s[machine.name] = world.now - heard_at[machine.name]

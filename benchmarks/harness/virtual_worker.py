@@ -44,7 +44,7 @@ class VirtualWorker:
         """Queues these stages, and returns the time at which they will be done."""
         state = self._state
         planned = state.plan and (state.plan.usual_density or state.plan.density)
-        num_ready = max(1, len(state.ready_peers) + state.ready)
+        num_ready = max(1, len(state.ready_peers) + state.is_ready)
         work = MergeWork(self._num_values, planned or self._spec_density, num_ready)
         start = max(self._busy_until, asyncio.get_running_loop().time())
         self._busy_until = start + work.time_s(*stages)

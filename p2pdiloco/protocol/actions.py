@@ -132,7 +132,7 @@ class KeepFallback:
     """Keep the current state of every fragment on disk as the fallback, until DropFallback.
 
     While the fallback exists, a restart begins from it. A fragment that is reloaded from our own
-    disk also gets it, if `CoreState.returns_to_fallback` says so.
+    disk also gets it, if `state_fetcher.returns_to_fallback` says so.
 
     Answer: FallbackKept.
     """

@@ -22,6 +22,7 @@ does not train the run again once the others have left.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
+from p2pdiloco.protocol import rollback
 from p2pdiloco.protocol.actions import PauseLearner
 from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
 from p2pdiloco.protocol.ids import PeerId
@@ -94,20 +95,16 @@ class Ending:
         return self.node.end.stage is EndStage.FINISHED
 
     @property
-    def is_confirmed(self) -> bool:
-        return self.node.is_confirmed
-
-    @property
     def missing(self) -> list[PeerId]:
         """The silent partners that may hold the final model in place of ours."""
-        return [] if self.is_confirmed or self.node.end.sealed_by else self.partners.missing
+        return [] if is_confirmed(self.node) or self.node.end.sealed_by else self.partners.missing
 
     @property
     def is_final(self) -> bool:
         """Whether our model is agreed, and nobody is missing who may hold another."""
         return is_final_model(
-            is_agreed=self.node.is_agreed,
-            is_confirmed=self.is_confirmed,
+            is_agreed=is_agreed(self.node),
+            is_confirmed=is_confirmed(self.node),
             is_partner_missing=bool(self.missing),
         )
 
@@ -118,7 +115,7 @@ class Ending:
         returned late could make the model provisional again.
         """
         is_settled = self.is_final and (self.is_finished or self.node.end.sealed_by)
-        return [] if is_settled and not self.is_confirmed else self.partners.save()
+        return [] if is_settled and not is_confirmed(self.node) else self.partners.save()
 
     def update(self) -> None:
         """Stops the learner when the end is reached, and resumes it if the end has moved."""
@@ -194,7 +191,7 @@ class Ending:
     @property
     def _announced(self) -> tuple[bool, bool, bool]:
         node = self.node
-        return node.end.is_drained, node.is_confirmed, node.end.sealed_by == node.me
+        return node.end.is_drained, is_confirmed(node), node.end.sealed_by == node.me
 
     def _advance(self) -> None:
         node = self.node
@@ -215,7 +212,7 @@ class Ending:
     def _obstacle(self) -> EndCause | None:
         """Returns what keeps the node from ending with its current model, if anything does."""
         node = self.node
-        if not node.has_whole_model:
+        if not node.has_intact_model:
             return EndCause.BEHIND
         if node.end.sealed_by == node.me:
             return None
@@ -234,7 +231,7 @@ class Ending:
 
     def _is_reached(self) -> bool:
         end = self.node.end_tokens
-        if self.node.orders.has_finish or self.node.seal_in_force:
+        if self.node.orders.has_finish or seal_in_force(self.node):
             return True
         return end is not None and self._progress.tokens_merged >= end
 
@@ -335,7 +332,7 @@ class Ending:
 
     def _outcome(self) -> str:
         """Tells the user who has confirmed the model with which this node has finished."""
-        if self.is_confirmed:
+        if is_confirmed(self.node):
             return "other nodes have confirmed the final model"
         if self.is_final:
             return "this node has the final model"
@@ -419,7 +416,7 @@ class Partners:
             peer
             for peer in sorted(self._known)
             if not (node.is_alive(peer) or peer in node.faulty)
-            if not node.orders.revocation_of(peer, node.invite_of(peer))
+            if not node.orders.revocation_of(peer, node.keyring.invite_of(peer))
         ]
 
     def names(self, peers: Iterable[PeerId]) -> list[str]:
@@ -431,6 +428,42 @@ class Partners:
 
     def resume(self, saved: Iterable[tuple[str, str]]) -> None:
         self._known = {PeerId(str(peer)): str(name) for peer, name in saved}
+
+
+def is_confirmed(node: CoreState) -> bool:
+    """Returns whether another node was seen to end with the model that we hold."""
+    return node.is_ending and node.end.confirmed == [head.digest for head in node.heads]
+
+
+def is_agreed(node: CoreState) -> bool:
+    """Returns whether our model is confirmed, or we are the owner's node and end with it alone."""
+    return node.is_ending and node.end.agreed == [head.digest for head in node.heads]
+
+
+def seal_in_force(node: CoreState) -> Seal | None:
+    """Returns the seal that we have accepted, unless the owner has resumed the run since."""
+    seal = node.end.seal
+    return seal if seal and seal.holds_under(node.orders) else None
+
+
+def ending_owner(node: CoreState) -> Member | None:
+    """Returns the owner's node if it is ready to end, in which case its model needs no check."""
+    peer = node.config.bootstrap_peer
+    member = node.membership.members.get(peer) if peer else None
+    is_drained = member and member.heartbeat and member.heartbeat.is_drained
+    return member if member and is_drained and member.alive(node.now) else None
+
+
+def would_reopen(node: CoreState, tokens_total: int) -> bool:
+    """Returns whether adopting a lineage of this many tokens would reopen a finished run.
+
+    That is so if the lineage is short of the end, while our own model is sound and confirmed.
+    Such a lineage may replace ours only once it has been trained to the end too.
+    """
+    if node.config.gossip or node.orders.has_finish:
+        return False  # The end does not depend on the lineage.
+    is_short = node.config.initial_tokens + tokens_total < (node.end_tokens or 0)
+    return is_short and is_confirmed(node) and not any(r.distrusted for r in node.registers)
 
 
 def is_final_model(*, is_agreed: bool, is_confirmed: bool, is_partner_missing: bool) -> bool:
@@ -467,21 +500,21 @@ def rank_of(heads: Sequence[Head]) -> tuple[int, int, int, int, list[str]]:
 
 def lacks_model(node: CoreState) -> bool:
     """Returns whether the run is known to have ended with a better model than ours."""
-    seal = node.seal_in_force
+    seal = seal_in_force(node)
     return seal is not None and rank_of(node.heads) < rank_of(seal.heads)
 
 
 def _sealer_after(node: CoreState, sender: PeerId, heartbeat: Heartbeat) -> PeerId | None:
     """Returns the peer whose seal holds after this heartbeat."""
     sealer = node.end.sealed_by
-    if not all(node.obeys(p, head) for p, head in enumerate(heartbeat.heads)):
+    if not all(rollback.allows(node, p, head) for p, head in enumerate(heartbeat.heads)):
         return None if sealer == sender else sealer
     ours = rank_of(node.heads)
     theirs = rank_of(heartbeat.heads)
     if sender == node.config.bootstrap_peer:
-        is_ours_better = node.is_confirmed and ours > theirs
+        is_ours_better = is_confirmed(node) and ours > theirs
         return sender if heartbeat.is_sealed and not is_ours_better else None
-    is_theirs_better = heartbeat.is_confirmed and theirs > ours and node.cooled_down(sender)
+    is_theirs_better = heartbeat.is_confirmed and theirs > ours and node.is_trusted(sender)
     return None if sealer == node.me and is_theirs_better else sealer
 
 
@@ -489,5 +522,5 @@ def _has_seal_lapsed(node: CoreState) -> bool:
     """Returns whether the sealing peer has fallen silent, or our own sealed model is incomplete."""
     sealer = node.end.sealed_by
     if sealer == node.me:
-        return not node.has_whole_model
+        return not node.has_intact_model
     return sealer is not None and not node.is_alive(sealer)

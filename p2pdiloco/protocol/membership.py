@@ -340,6 +340,14 @@ class Membership:
     def is_alive(self, peer: PeerId, now: float) -> bool:
         return peer == self.me or (peer in self.members and self.members[peer].alive(now))
 
+    def training(self, now: float) -> list[Member]:
+        """Returns the members that count as training, sorted. This scans the whole view."""
+        return [m for m in self.alive(now) if self.counts_as_training(m, now)]
+
+    def counts_as_training(self, member: Member, now: float) -> bool:
+        """Returns whether the member counts in the figures that people see, such as the speed."""
+        return member.alive(now) and member.peer not in self.ignored and member.is_training
+
     def tells_all(self, now: float) -> bool:
         """Returns whether the swarm is small enough for all-to-all messages."""
         alive = (m for m in reversed(self.members.values()) if m.alive(now))

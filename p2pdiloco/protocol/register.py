@@ -153,7 +153,7 @@ class FragmentProgress[RoundT = Any]:
     loss_then: float | None = None
     """The learner's loss when it received `installed`."""
     paced: tuple[str, int] = ("", 0)
-    """A cache for `CoreState.offset`: the digest of a head, and the offset that follows from it."""
+    """A cache for `pace.offset`: the digest of a head, and the offset that follows from it."""
     news_of: int = -1
     news_at: float = 0.0
     """When a heartbeat first announced the version `news_of`."""
@@ -176,6 +176,11 @@ class FragmentProgress[RoundT = Any]:
     def version(self) -> int:
         """The version of our state, or -1 if we hold none."""
         return self.chain.version if self.chain else -1
+
+    @property
+    def local_steps(self) -> int:
+        """The learner's steps on our current version, or 0 if it holds another version."""
+        return self.steps if self.installed == self.version else 0
 
     def gains_from(self, weight: Weight) -> bool:
         """Returns whether it is worth asking for a lineage of this weight."""

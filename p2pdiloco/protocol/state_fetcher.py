@@ -2,17 +2,21 @@
 
 Each fragment has at most one request and one catch-up under way, and a failure leads to a backoff.
 Each strategy has a subclass, which decides which of a donor's states to trust.
+
+The functions below the class say whom a node may ask.
 """
 
 from p2pdiloco.display import short_id
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, rollback
 from p2pdiloco.protocol.actions import FetchRecords
 from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco.protocol.ending import would_reopen
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
 from p2pdiloco.protocol.state import RETRY_MAX_S, RETRY_S, CoreState
+from p2pdiloco.protocol.wire import Head
 
 CATCH_UPS_MAX = 4
 """The most concurrent requests and catch-ups, which bounds a joining node's memory and downlink.
@@ -26,6 +30,8 @@ A snapshot is as large as sixty sparse merges.
 """
 DONORS_MAX = 8
 """The most donors that one catch-up tries."""
+UNBELIEVED_AFTER = 3
+"""After this many consecutive failures, the heads that a peer announces are ignored."""
 ANSWER_S = 20.0
 """A request times out after this, so that a slow donor does not keep us from asking others."""
 
@@ -43,7 +49,7 @@ class StateFetcher:
             if register.asked and node.now > register.asked_at + ANSWER_S + node.membership.lag_s:
                 self.back_off(register, register.asked, "the request for records timed out")
             if register.newest_seen != register.version:
-                newer = (head.version for head in node.better_heads(register))
+                newer = (head.version for head in better_heads(node, register))
                 register.newest_seen = max(newer, default=register.version)
             if register.distrusted:
                 self.ask(register, node.me)
@@ -51,9 +57,14 @@ class StateFetcher:
     def ask(self, register: FragmentProgress, peer: PeerId) -> None:
         """Requests the peer's records, unless the fragment is busy or either is in backoff."""
         node = self.node
-        if register.busy or self._is_full(register) or node.now < register.retry_at or node.gone:
+        if (
+            register.busy
+            or self._is_full(register)
+            or node.now < register.retry_at
+            or node.has_left
+        ):
             return
-        if not node.may_ask(peer):
+        if not may_ask(node, peer):
             return
         depth = RECORDS_KEPT if register.distrusted else 0
         self._fetch(register, peer, max(0, register.version - depth))
@@ -126,7 +137,7 @@ class StateFetcher:
         register.failures += 1
         pause_s = backoff_s(RETRY_S, register.failures, RETRY_MAX_S)
         register.retry_at = node.now + pause_s
-        node.unhelpful.begin(pursuit.source, node.now)
+        node.failed_donors.begin(pursuit.source, node.now)
         reason = sentence(event.reason)
         node.note(f"fragment {register.index}: {reason}; next try in {pause_s:.1f} s")
         if register.chain:
@@ -135,10 +146,54 @@ class StateFetcher:
     def back_off(self, register: FragmentProgress, peer: PeerId, reason: str) -> None:
         """Stops asking this peer for a while. Others may be asked at once."""
         register.asked = None
-        pause_s = self.node.unhelpful.begin(peer, self.node.now)
-        if peer == self.node.me and register.index in self.node.going_back:
+        pause_s = self.node.failed_donors.begin(peer, self.node.now)
+        if peer == self.node.me and register.index in self.node.rolling_back:
             return  # This is not worth a note, as few nodes still have a rollback's target on disk.
         self.node.note(
             f"fragment {register.index}: {sentence(reason)}; {short_id(peer)} is not asked "
             f"again for {pause_s:.1f} s"
         )
+
+
+def may_follow(node: CoreState, peer: PeerId) -> bool:
+    """Returns whether the peer's lineage may replace ours. The strategy then judges its records."""
+    if node.end.sealed_by:
+        # Only the sealed model is followed, even if the learner of its node is flagged.
+        is_heeded = peer == node.end.sealed_by and node.bans.over(peer, node.now)
+    else:
+        is_heeded = node.is_trusted(peer)
+    if not is_heeded:
+        return False
+    member = node.membership.members.get(peer) if node.is_ending else None
+    heads = member.heartbeat.heads if member and member.heartbeat else ()
+    return not (heads and would_reopen(node, min(head.tokens_total for head in heads)))
+
+
+def may_ask(node: CoreState, peer: PeerId) -> bool:
+    """Returns whether we may follow the peer, and it has not just failed to serve us."""
+    return may_follow(node, peer) and node.failed_donors.over(peer, node.now)
+
+
+def better_heads(node: CoreState, register: FragmentProgress) -> list[Head]:
+    """Returns the heads of live, trusted members that are newer or heavier than ours."""
+    p = register.index
+    return [
+        heartbeat.heads[p]
+        for member, heartbeat in node.membership.recent_heartbeats(node.now)
+        if register.gains_from_head(heartbeat.heads[p])
+        and rollback.allows(node, p, heartbeat.heads[p])
+        and (heartbeat.has_learner or not node.config.gossip)  # An observer's copy lags.
+        and may_follow(node, member.peer)
+        and node.failed_donors.count(member.peer) < UNBELIEVED_AFTER
+    ]
+
+
+def returns_to_fallback(node: CoreState, fragment: int) -> bool:
+    """Returns whether reloading the fragment from our disk takes the fallback, if any.
+
+    The fallback is the old model, which is kept during a trial or a change of lineage. The
+    owner's rollback never returns to it.
+    """
+    if fragment in node.rolling_back:
+        return False
+    return node.change is None or node.change.is_given_up or fragment in node.trial.heads

@@ -109,7 +109,7 @@ class LearnerView:
 
 
 @dataclass
-class Standstill:
+class Stall:
     """Whether the learner is stalled, and its last sign of life. `learner.py` maintains it."""
 
     is_stalled: bool = False

@@ -230,7 +230,7 @@ class Checkers:
     def after(self, machine: Machine, event: events.Event) -> None:
         """Checks the invariants that must hold after every event."""
         node = machine.node
-        if not node or node.state.gone:
+        if not node or node.state.has_left:
             return
         self._check_not_blocked(machine)
         self._check_flagged(machine, node)
@@ -412,7 +412,7 @@ class Checkers:
             if max(rounds) - min(rounds) > 1:
                 raise self.broken("swarm", f"fragment {p}: members are in rounds {rounds}")
             for machine in world.learners:
-                if any(not m.node.state.cooled_down(machine.name) for m in world.up if m.node):
+                if any(not m.node.state.is_trusted(machine.name) for m in world.up if m.node):
                     continue
                 if world.mixings.last_mixed.get((machine.name, p), 0.0) <= since:
                     text = f"it has not mixed fragment {p} since {since:.1f} s"
@@ -547,8 +547,8 @@ def _out_of_bounds(world: Runtime, machine: Machine, state: CoreState) -> str | 
         ("pending catch-ups", num_busy, 2 * CATCH_UPS_MAX),
         ("rounds remembered", len(state.rounds), ROUNDS_KEPT),
         ("members", len(state.membership.members), len(world.machines) - 1),
-        ("strikes", len(state.strikes), PAUSES_MAX),
-        ("peers in backoff", len(state.unhelpful), PAUSES_MAX),
+        ("strikes", len(state.bans), PAUSES_MAX),
+        ("peers in backoff", len(state.failed_donors), PAUSES_MAX),
         ("refusals", len(state.refusals), REFUSALS_KEPT + 1),
         ("outer gradients", len(machine.shelf), len(machine.replica)),
         ("rounds with outer gradients", len(machine.pulled), num_open),

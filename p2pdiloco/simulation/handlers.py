@@ -15,10 +15,11 @@ from functools import partial
 from math import inf, sqrt
 
 from p2pdiloco.planning.broadcast import HOP_S
-from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol import actions, events, rollback
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Record, period_of
 from p2pdiloco.protocol.signed.orders import targets_of
+from p2pdiloco.protocol.state_fetcher import returns_to_fallback
 from p2pdiloco.simulation.defences import Audits, ModelChecks, keep_input, merged_digest
 from p2pdiloco.simulation.disk import FragmentLog, State, digest, genesis_digest
 from p2pdiloco.simulation.machine import Contribution, Machine
@@ -458,9 +459,11 @@ def _log_to_return_to(machine: Machine, fragment: int) -> FragmentLog | None:
     assert machine.node
     node = machine.node.state
     disk = machine.disk
-    if fragment in node.going_back:
-        return disk.kept_log(fragment, targets_of(node.rollback)[fragment].digest)
-    return disk.fallback[fragment] if disk.fallback and node.returns_to_fallback(fragment) else None
+    if fragment in node.rolling_back:
+        return disk.kept_log(fragment, targets_of(rollback.newest(node))[fragment].digest)
+    if disk.fallback and returns_to_fallback(node, fragment):
+        return disk.fallback[fragment]
+    return None
 
 
 def _on_offer(

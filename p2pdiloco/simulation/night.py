@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
+from p2pdiloco.protocol.ending import is_confirmed
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.simulation import faults, promises
 from p2pdiloco.simulation.machine import Machine
@@ -139,7 +140,7 @@ def await_end(world: World, limit: float, friends_serve: bool = True) -> None:
     bootstrap_peer = world.machines[GENESIS_DONOR]
     friends = (m for m in world.machines.values() if not m.is_owner)
     models = [m.replica if m.node else world.final_models[m.name] for m in friends]
-    if bootstrap_peer.replica not in models and world.node(GENESIS_DONOR).ending.is_confirmed:
+    if bootstrap_peer.replica not in models and is_confirmed(world.node(GENESIS_DONOR).state):
         raise world.checkers.broken(GENESIS_DONOR, "no friend has its model, and it is not told")
     world.endings.check_claims()
 

@@ -13,7 +13,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.presence.heartbeats import Heartbeats
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState, Term
-from p2pdiloco.protocol.state_fetcher import StateFetcher
+from p2pdiloco.protocol.state_fetcher import StateFetcher, better_heads
 from p2pdiloco.protocol.wire import Message
 
 
@@ -112,7 +112,7 @@ class Strategy(ABC):
     @property
     def is_behind(self) -> bool:
         """At the end of the run: whether a member holds a model that is to replace ours."""
-        return any(map(self.state.better_heads, self.state.registers))
+        return any(better_heads(self.state, register) for register in self.state.registers)
 
     @property
     def last_merge_s(self) -> float:

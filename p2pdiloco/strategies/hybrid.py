@@ -25,6 +25,7 @@ from p2pdiloco.protocol.actions import BlendValues, FetchMix, TakeValues
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.state_fetcher import may_ask
 from p2pdiloco.protocol.wire import Link, Message, Mixing
 from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
 from p2pdiloco.strategies.gossip.topology import PAIRS
@@ -120,7 +121,7 @@ class BelowQuorum:
     def _update_active(self) -> None:
         node = self.node
         quorum = node.config.times.quorum
-        if not (node.ready and node.lacks_quorum):
+        if not (node.is_ready and node.lacks_quorum):
             self._short_since = None
         elif self._short_since is None:
             self._short_since = node.now
@@ -217,7 +218,7 @@ class BelowQuorum:
 
     def _fetch(self, round_: LocalRound, peer: PeerId) -> None:
         is_swapping = round_.stage is BlendStage.SWAPPING
-        if is_swapping and round_.links.wants(peer) and self.node.may_ask(peer):
+        if is_swapping and round_.links.wants(peer) and may_ask(self.node, peer):
             round_.links.ask(peer)
             self.node.do(FetchMix(round_.links.mix, peer))
 

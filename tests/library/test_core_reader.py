@@ -12,6 +12,7 @@ from p2pdiloco.core_reader import CoreReader
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.simulation.recovery import simulate_adaptive_rounds, simulate_gossip
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum.state import QuorumState
@@ -65,5 +66,5 @@ def test_reading_leaves_no_term_or_speed_in_the_caches() -> None:
     state.elections.terms.clear()
     read_all(script.node)
     assert not state.elections.terms and not state.speed_caps.measured
-    state.swarm_step_s()
+    pace.swarm_step_s(state)
     assert state.speed_caps.measured, "the core's own question does fill the cache"

@@ -511,7 +511,7 @@ def test_what_a_flood_of_refusals_takes_is_bounded() -> None:
     assert state.refusals.total() == 5201
     assert state.refusals[OTHER_REASONS] > 5000
     assert max(len(reason) for reason in state.refusals) <= 200
-    assert len(state.strikes) == PAUSES_MAX
+    assert len(state.bans) == PAUSES_MAX
 
 
 def test_a_peer_struck_for_days_overflows_nothing() -> None:
@@ -519,4 +519,4 @@ def test_a_peer_struck_for_days_overflows_nothing() -> None:
     for _ in range(2000):
         script.now += 3601.0
         script.do(events.WrongBytes(B, "bytes of another digest"))
-    assert not script.node.state.cooled_down(B)
+    assert not script.node.state.is_trusted(B)

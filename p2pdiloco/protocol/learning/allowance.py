@@ -13,6 +13,7 @@ import math
 
 from p2pdiloco.protocol.actions import LimitLearner
 from p2pdiloco.protocol.ending import Progress
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.state import CoreState
 
 SURPLUS = 1 / 128
@@ -62,7 +63,7 @@ class Allowance:
         was_resting = node.learner.is_resting
         learner.is_resting = (left == 0 or learner.at_loop_end is not None) and not node.is_ending
         if learner.is_resting and not was_resting and learner.stepped_at < node.now:
-            learner.busy_until = learner.stepped_at + node.update_s
+            learner.busy_until = learner.stepped_at + pace.update_s(node)
         if learner.is_resting or was_resting:
             learner.stepped_at = node.now
         return learner.is_resting != was_resting
@@ -70,7 +71,7 @@ class Allowance:
     def _tokens_left(self) -> int | None:
         """Returns how many more tokens the learner may train, or None if it has no limit."""
         node = self._node
-        if node.cannot_help and node.learner_alive:
+        if node.is_uplink_too_slow and node.learner_alive:
             return 0
         if node.end_tokens is None or node.config.rolls_out or not node.learner_alive:
             return None
@@ -90,6 +91,8 @@ class Allowance:
         merged = self._progress.tokens_merged
         if self._rest[0] != merged or self._progress.merges_when_resting or node.lacks_quorum:
             self._rest = merged, node.now
-        period_s = node.plan.period_s if node.plan else node.times.inner_steps * node.swarm_step_s()
+        period_s = (
+            node.plan.period_s if node.plan else node.times.inner_steps * pace.swarm_step_s(node)
+        )
         patience_s = REST_MAX_S * node.membership.slowness + REST_MAX_PERIODS * period_s
         return node.now < self._rest[1] + patience_s

@@ -133,7 +133,7 @@ class Dealer:
         """Takes in the sender's report, and gives up blocks to which it has a better claim."""
         member = self._node.membership.members.get(sender)
         heartbeat = member.heartbeat if member else None
-        if not heartbeat or not self._node.cooled_down(sender):
+        if not heartbeat or not self._node.is_trusted(sender):
             return
         before = self._reports.pop(sender, None)
         # A new incarnation means that the sender has restarted, and lost its unmerged work.

@@ -42,6 +42,25 @@ PATIENCE_S = 60.0
 """The extra time for a learner's first step, and for its last answer at the end of the run."""
 
 
+def is_loading(node: CoreState) -> bool:
+    """Returns whether this node is to train, but still fetches the model or starts its learner."""
+    is_to_train = node.has_learner and not node.is_ending
+    return is_to_train and not (node.learner_alive and all(r.chain for r in node.registers))
+
+
+def is_loaded(node: CoreState) -> bool:
+    """Returns whether the node is ready, and its learner has also received every fragment.
+
+    That comes a moment after `is_loading` has ended. The start of a run waits for it.
+    """
+    return node.is_ready and all(r.installed is not None for r in node.registers)
+
+
+def is_training(node: CoreState) -> bool:
+    """Returns whether people see this node as training, as `Member.is_training` does for others."""
+    return node.is_ready and not (is_loading(node) or node.pauses_learner)
+
+
 def steps_done(node: CoreState, event: events.StepsDone) -> None:
     """Counts the new steps and tokens for every fragment that the learner holds."""
     for register in node.registers:
@@ -69,7 +88,7 @@ def hand_over(node: CoreState, register: FragmentProgress) -> None:
     Installing the same state twice would discard the steps that the learner has taken since.
     """
     assert register.chain
-    if register.distrusted or node.going_back:
+    if register.distrusted or node.rolling_back:
         return
     if not node.learner_alive or register.handed == register.chain.digest:
         return
@@ -129,7 +148,7 @@ def evaluating_changed(node: CoreState, is_evaluating: bool) -> None:
     elif not is_evaluating and learner.evaluating_since is not None:
         learner.excused_until = node.now + (node.now - learner.evaluating_since)
         learner.evaluating_since = None
-        node.standstill.active_at = node.now
+        node.stall.active_at = node.now
 
 
 def mark_stopped(node: CoreState, reason: str) -> None:
@@ -183,15 +202,15 @@ def watch_for_stall(node: CoreState, event: events.Event, is_held: bool) -> None
     rests = node.learner.is_resting and all(r.installed == r.version for r in node.registers)
     is_evaluating = node.learner.evaluating_since is not None
     if is_held or rests or is_evaluating or _shows_life(node, event):
-        node.standstill.active_at = node.now
-    was_stalled = node.standstill.is_stalled
-    node.standstill.is_stalled = _stands_still(node)
-    if node.standstill.is_stalled and not was_stalled:
-        node.standstill.step_s_before = node.step_s
+        node.stall.active_at = node.now
+    was_stalled = node.stall.is_stalled
+    node.stall.is_stalled = _stands_still(node)
+    if node.stall.is_stalled and not was_stalled:
+        node.stall.step_s_before = node.step_s
         node.step_s = 0.0
         node.tokens_per_s = 0.0
-    elif was_stalled and not node.standstill.is_stalled and node.learner_alive:
-        node.step_s = node.step_s or node.standstill.step_s_before
+    elif was_stalled and not node.stall.is_stalled and node.learner_alive:
+        node.step_s = node.step_s or node.stall.step_s_before
 
 
 def _progress(node: CoreState, register: FragmentProgress) -> int | None:
@@ -216,10 +235,10 @@ def _stands_still(node: CoreState) -> bool:
     """Returns whether the learner is stalled. In RL it never is, since it waits for rollouts."""
     if not node.learner_alive or node.settling or node.config.rolls_out:
         return False
-    step_s = node.standstill.step_s_before if node.standstill.is_stalled else node.step_s
+    step_s = node.stall.step_s_before if node.stall.is_stalled else node.step_s
     least_s = STILL_MIN_S if node.plan else STILL_MIN_FIXED_S
     limit_s = max(least_s, STILL_STEPS * node.learner.steering.batch_factor * step_s)
-    still_at = node.standstill.active_at + limit_s + (0.0 if step_s else PATIENCE_S)
+    still_at = node.stall.active_at + limit_s + (0.0 if step_s else PATIENCE_S)
     if node.end.since is None:
         return node.now > still_at
     return node.end.since > still_at and node.now > still_at + PATIENCE_S

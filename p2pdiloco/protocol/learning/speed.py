@@ -89,9 +89,7 @@ class SpeedMeter:
     def _has_stopped(self) -> bool:
         """Whether a stall has lasted for longer than any one long chat would explain."""
         still_s = self._seconds - self._done.seconds
-        return (
-            self._node.standstill.is_stalled and bool(self._done.steps) and still_s > WINDOW_S / 2
-        )
+        return self._node.stall.is_stalled and bool(self._done.steps) and still_s > WINDOW_S / 2
 
     def _add(self, event: events.StepsDone) -> None:
         node = self._node

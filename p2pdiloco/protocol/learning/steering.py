@@ -104,4 +104,4 @@ def _need_of(node: CoreState, peer: PeerId) -> Need | None:
         return None
     if not (norm and step_s):
         return None
-    return Need(node.invite_of(peer), norm, speed=1 / max(step_s, STEP_MIN_S))
+    return Need(node.keyring.invite_of(peer), norm, speed=1 / max(step_s, STEP_MIN_S))

@@ -126,7 +126,7 @@ class Attendance:
             newest_first = reversed(register.chain.records if register.chain else [])
             records += takewhile(lambda r: r.state_digest not in state_digests, newest_first)
         merged = {
-            node.invite_of(peer)
+            node.keyring.invite_of(peer)
             for peer in (node.me, *node.ready_peers)
             if any(record.tokens_of(peer) for record in records)
         }
@@ -165,7 +165,7 @@ class Attendance:
         for peer in (node.me, *node.ready_peers):
             # Gossip has no merge records, so there it is enough to be present.
             if node.config.gossip or any(head.tokens_of(peer) for head in heads):
-                self._merged.add(node.invite_of(peer))
+                self._merged.add(node.keyring.invite_of(peer))
         self._merged &= present
         self._joined = {each.invite for each in expected if each.size}
 
@@ -200,7 +200,7 @@ class Attendance:
         node = self._node
         assert node.end_tokens
         present = _present_invites(node)
-        credentials = filter(None, map(node.credential_of, (node.me, *node.ready_peers)))
+        credentials = filter(None, map(node.keyring.credential_of, (node.me, *node.ready_peers)))
         is_owner_present = any(each.is_owners and each.invite in present for each in credentials)
         if self._tokens_merged and any(each.size for each in self.awaited) and not is_owner_present:
             return 0
@@ -213,9 +213,9 @@ class Attendance:
         """Returns our heartbeat's `waits`. A node with too slow an uplink ends the wait for it."""
         node = self._node
         left_s = dict(waits)
-        own_invite = node.invite_of(node.me)
+        own_invite = node.keyring.invite_of(node.me)
         # Where all keys share one wait, this would end it for every absent member.
-        if node.cannot_help and node.config.is_robust and own_invite in self._left_s:
+        if node.is_uplink_too_slow and node.config.is_robust and own_invite in self._left_s:
             left_s[own_invite] = 0
         return tuple((tag_of_peer(invite), seconds) for invite, seconds in left_s.items())
 
@@ -307,7 +307,7 @@ def _present_invites(node: CoreState) -> set[str]:
     alive = node.membership.alive(node.now)
     loaded = [member.peer for member in alive if member.heartbeat and member.heartbeat.is_loaded]
     own = [node.me] if node.has_learner else []
-    return {node.invite_of(peer) for peer in (*own, *loaded)}
+    return {node.keyring.invite_of(peer) for peer in (*own, *loaded)}
 
 
 def _stretch(entry: RosterEntry) -> int:
@@ -336,7 +336,7 @@ def _roster_entries(node: CoreState, invited: Collection[str]) -> list[RosterEnt
         known = entry.size if invite in entries else None
         if known is None or size.tokens >= SIZE_GROWTH_MIN * known.tokens:
             entries[invite] = entry._replace(peer=min(sizes), size=size)
-    own = [node.invite_of(node.me)] if node.has_learner else []
+    own = [node.keyring.invite_of(node.me)] if node.has_learner else []
     for invite in sorted({*own, *invited}):
         # A listed member that is not among the entries has been revoked, or has another invite.
         earlier = listed.get(invite, RosterEntry(invite))
@@ -349,7 +349,7 @@ def _is_member(node: CoreState, entry: RosterEntry) -> bool:
     """Returns whether the entry's node has joined, is not revoked, and still has that invite."""
     if entry.peer is None or node.orders.revocation_of(entry.peer, entry.invite):
         return False
-    credential = node.credential_of(entry.peer)
+    credential = node.keyring.credential_of(entry.peer)
     return credential is None or credential.invite == entry.invite
 
 
@@ -357,9 +357,9 @@ def _announced_sizes(node: CoreState) -> dict[str, dict[PeerId, DataSize]]:
     """Returns, by invite, the size of our own data and those in the heartbeats of live nodes."""
     sizes: dict[str, dict[PeerId, DataSize]] = {}
     if node.data_size:
-        sizes[node.invite_of(node.me)] = {node.me: node.data_size}
+        sizes[node.keyring.invite_of(node.me)] = {node.me: node.data_size}
     for member in node.membership.alive(node.now):
-        invite = node.invite_of(member.peer)
+        invite = node.keyring.invite_of(member.peer)
         is_barred = member.peer in node.faulty or node.orders.revocation_of(member.peer, invite)
         if member.heartbeat and member.heartbeat.data_size and not is_barred:
             sizes.setdefault(invite, {})[member.peer] = member.heartbeat.data_size

@@ -11,6 +11,7 @@ from p2pdiloco.display import short_id
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import PauseLearner
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning.learner import is_loaded
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.names import NAMES_SHOWN, name_list
 from p2pdiloco.protocol.state import CoreState
@@ -32,18 +33,18 @@ class CommonStart:
         reason = self._reason_to_start()
         if reason:
             node.awaits_start = False
-            node.awaited = ""
+            node.why_not_started = ""
             # Otherwise the first rounds would take the time spent waiting for a slow step.
             node.learner.stepped_at = node.now
             if not node.is_ending:
                 node.do(PauseLearner(False))
                 node.note(f"the wait for the start is over: {reason}")
             return True
-        is_news = node.is_loaded != self._was_loaded
-        self._was_loaded = node.is_loaded
-        sentence = self._sentence() if beats or is_news else node.awaited
-        if sentence != node.awaited:
-            node.awaited = sentence
+        is_news = is_loaded(node) != self._was_loaded
+        self._was_loaded = is_loaded(node)
+        sentence = self._sentence() if beats or is_news else node.why_not_started
+        if sentence != node.why_not_started:
+            node.why_not_started = sentence
             if sentence:
                 node.note(sentence)
         return is_news
@@ -55,7 +56,7 @@ class CommonStart:
         if node.is_ending or node.orders.has_start:
             return "the owner has ordered it"
         heard = [h for _, h in node.membership.recent_heartbeats(node.now, MEMBERS_MAX)]
-        if node.is_loaded + sum(h.is_loaded for h in heard) >= num:
+        if is_loaded(node) + sum(h.is_loaded for h in heard) >= num:
             return f"{num} of {num} members are ready"
         has_merged = any(register.version > 0 for register in node.registers)
         has_learnt = has_merged or node.config.initial_tokens > 0
@@ -66,7 +67,7 @@ class CommonStart:
         """Describes whom the run is waiting for. Returns "" while this node is still loading."""
         node = self._node
         num = node.config.wait_for
-        if node.has_learner and not node.is_loaded:
+        if node.has_learner and not is_loaded(node):
             return ""
         known = node.membership.members.values()
         heard = [(m, m.heartbeat) for m in known if m.heartbeat and m.heartbeat.has_learner]
@@ -77,7 +78,7 @@ class CommonStart:
         for peer, stage in {**loading, **away, **self.invites.stages}.items():
             if peer not in loaded and peer != node.config.me:
                 names_by_stage.setdefault(stage, []).append(self._name(peer))
-        ready = node.is_loaded + len(loaded)
+        ready = is_loaded(node) + len(loaded)
         parts = [f"{ready} of {num} members {'is' if ready == 1 else 'are'} ready"]
         for stage, names in islice(names_by_stage.items(), NAMES_SHOWN):
             parts.append(f"{_names_with_verb(names)} {stage}")

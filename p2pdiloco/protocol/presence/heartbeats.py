@@ -4,7 +4,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.ending import is_confirmed
 from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.learning import pace
+from p2pdiloco.protocol.learning.learner import is_loaded, is_loading
 from p2pdiloco.protocol.learning.speed import is_behind, learning_speed
 from p2pdiloco.protocol.membership import UNHURRIED_MEMBERS
 from p2pdiloco.protocol.register import FragmentProgress
@@ -87,7 +90,7 @@ class Heartbeats:
         state = self.state
         is_newcomer = self._is_newcomer(sender, heartbeat)
         is_new = state.membership.heard(sender, heartbeat, state.now)
-        if is_new and is_newcomer and (state.ready or state.config.is_owner):
+        if is_new and is_newcomer and (state.is_ready or state.config.is_owner):
             state.send(sender, self._build())
         return is_new
 
@@ -97,7 +100,7 @@ class Heartbeats:
         membership = state.membership
         is_stretched = membership.tells_all(state.now)
         membership.own_mb_s = state.uplink_mb_s if is_stretched else None
-        is_steady = (state.ready or state.config.is_owner) and not state.is_ending
+        is_steady = (state.is_ready or state.config.is_owner) and not state.is_ending
         skipped = self._skipped_until.items() if is_stretched and is_steady else ()
         self._skipped_until = {peer: until for peer, until in skipped if until > state.now}
 
@@ -142,15 +145,15 @@ class Heartbeats:
             incarnation=state.config.incarnation,
             sequence=self._sequence,
             name=sentence(state.config.name)[:NAME_CHARS_MAX],
-            ready=state.ready,
+            ready=state.is_ready,
             uplink_mb_s=state.uplink_mb_s,
             step_s=state.step_s,
             tokens_per_s=state.tokens_per_s,
             speed=state.speed,
             learning_speed=learning_speed(state),
             is_behind=is_behind(state),
-            is_loading=state.is_loading,
-            local_steps=tuple(state.local_steps(r) for r in state.registers),
+            is_loading=is_loading(state),
+            local_steps=tuple(r.local_steps for r in state.registers),
             heads=tuple(map(self._head, state.registers)),
             sightings=state.membership.sightings(state.now, state.rng),
             attempts=tuple(state.attempt(r) for r in state.registers),
@@ -165,17 +168,17 @@ class Heartbeats:
             is_sealed=is_sealed,
             last_order=log.last_number if log and is_sealed else 0,
             is_drained=state.end.is_drained,
-            is_confirmed=state.is_confirmed,
+            is_confirmed=is_confirmed(state),
             tallies=state.tally.sample(state.me, state.rng),
             reading=state.reading,
             batches_tag=state.learner.batches_tag,
             is_checking=bool(state.trial.fragments),
             is_scoring=state.now < state.learner.excused_until,
             is_resting=state.learner.is_resting,
-            least_steps=state.least_steps if state.least_steps > 1 else 0,
+            least_steps=pace.least_steps(state) if pace.least_steps(state) > 1 else 0,
             shares_cores=state.learner.shares_cores,
             awaits_start=state.awaits_start,
-            is_loaded=bool(may_be_awaited) and state.is_loaded,
+            is_loaded=bool(may_be_awaited) and is_loaded(state),
             data_size=state.data_size,
             gradient_norm=state.learner.gradient_norm,
             waits=state.wait.left_s,

@@ -8,13 +8,14 @@ their signatures. Expiry and revocation are checked by the gate, which admits pe
 requests reach the core.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple
 
 import msgpack
 from pydantic import Field
 
-from p2pdiloco.protocol.ids import PeerText
+from p2pdiloco.protocol.ids import PeerId, PeerText
 from p2pdiloco.protocol.signed.orders import InviteKey, OrderLog
 
 NEVER = 2**36 - 1
@@ -89,3 +90,41 @@ def credential_bytes(membership_id: str, peer: str, grant: Grant) -> bytes:
 def signed_bytes(domain: str, *fields: object) -> bytes:
     """Returns the bytes to sign. The domain makes a signature invalid for any other purpose."""
     return f"p2pdiloco {domain}\0".encode() + bytes(msgpack.packb(fields))
+
+
+@dataclass
+class Keyring:
+    """Says which invite each known key belongs to. `trust/invites.py` maintains it.
+
+    A run that is not robust records no credentials, so there every key counts by itself.
+    """
+
+    me: PeerId
+    own_credential: Credential | None
+    credentials: dict[PeerId, Credential] = field(default_factory=dict)
+    """The credentials of the other keys."""
+    has_several_invites: bool = False
+    """Whether two invites were ever seen that may train. Until then every key counts."""
+
+    def credential_of(self, peer: PeerId) -> Credential | None:
+        """Returns the peer's credential, if it has shown one."""
+        return self.own_credential if peer == self.me else self.credentials.get(peer)
+
+    def invite_of(self, peer: PeerId) -> str:
+        """Returns the invite that a key belongs to, or the key itself if it has no credential."""
+        credential = self.credential_of(peer)
+        return credential.invite if credential else peer
+
+    def member_of(self, peer: PeerId) -> PeerId:
+        """Returns the name under which a key is counted as a member.
+
+        All keys of another invite count as one member. Each key of our own invite counts
+        separately, so that nodes which share an invite can meet a quorum.
+        """
+        credential = self.credentials.get(peer) if self.has_several_invites else None
+        if credential is None or credential.invite == self.invite_of(self.me):
+            return peer
+        return PeerId(credential.invite)
+
+    def count_members(self, peers: Iterable[PeerId]) -> int:
+        return len(set(map(self.member_of, peers)))

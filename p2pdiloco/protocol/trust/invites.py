@@ -21,14 +21,14 @@ def admits(node: CoreState, sender: PeerId, credential: Credential | None) -> bo
     """Records a message's credential, and returns whether the message may be handled."""
     if not node.config.is_robust:
         return True
-    known = node.credentials.get(sender)
+    known = node.keyring.credentials.get(sender)
     if credential and credential != known and credential.peer == sender:
         is_accepted = known is None or supersedes(credential, known, node.orders)
         if is_accepted:
             _keep(node, credential)
-    if sender not in node.credentials:
+    if sender not in node.keyring.credentials:
         node.refuse("a message without a credential")
-    return sender in node.credentials
+    return sender in node.keyring.credentials
 
 
 def discovered(node: CoreState, credentials: Iterable[Credential]) -> None:
@@ -36,7 +36,7 @@ def discovered(node: CoreState, credentials: Iterable[Credential]) -> None:
     if not node.config.is_robust:
         return
     for credential in credentials:
-        if credential.peer != node.me and credential.peer not in node.credentials:
+        if credential.peer != node.me and credential.peer not in node.keyring.credentials:
             _keep(node, credential)
 
 
@@ -53,20 +53,22 @@ def count(node: CoreState, learner: PeerId | None) -> None:
 
     The owner's key is an invite too, but counts only if its node trains.
     """
-    if node.has_several_invites or not node.config.is_robust:
+    keyring = node.keyring
+    if keyring.has_several_invites or not node.config.is_robust:
         return
-    seen = {node.invite_of(node.me), *(each.invite for each in node.credentials.values())}
-    if learner is None or node.invite_of(learner) != node.config.owner:
+    seen = {keyring.invite_of(node.me), *(each.invite for each in keyring.credentials.values())}
+    if learner is None or keyring.invite_of(learner) != node.config.owner:
         seen.discard(node.config.owner)
-    node.has_several_invites = len(seen) > 1
+    keyring.has_several_invites = len(seen) > 1
 
 
 def _keep(node: CoreState, credential: Credential) -> None:
     """Stores a credential, and updates the election and the flags that depend on its invite."""
-    if len(node.credentials) >= CREDENTIALS_MAX:
+    keyring = node.keyring
+    if len(keyring.credentials) >= CREDENTIALS_MAX:
         needed = node.membership.members.keys() | node.proofs.keys()
-        node.credentials = {p: each for p, each in node.credentials.items() if p in needed}
-    node.credentials[credential.peer] = credential
+        keyring.credentials = {p: each for p, each in keyring.credentials.items() if p in needed}
+    keyring.credentials[credential.peer] = credential
     count(node, node.me if node.has_learner else None)
     node.membership.reconsider(credential.peer)
     verdicts.flag_by_invite(node, [credential.peer])

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import SAMPLE_MAX
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.suspicion import Accusation, Suspicion, accusations
 
@@ -31,14 +32,15 @@ def update(node: CoreState) -> None:
     suspicions_by_key = [
         (member.peer, heartbeat.suspicions)
         for member, heartbeat in heard
-        if heartbeat.ready and not node.proof_against(member.peer)
+        if heartbeat.ready and not proof_against(node, member.peer)
     ]
     if node.has_learner:
         suspicions_by_key.append((node.me, node.evidence.suspicions))
     views = _suspicions_by_voter(node, suspicions_by_key)
     flagged = accusations(views, max(len(views), _num_voters(node))) | proven
-    if flagged and node.has_several_invites:
-        flagged = _accusations_by_invite(node, flagged, [node.me, *node.credentials]) | proven
+    if flagged and node.keyring.has_several_invites:
+        keys = [node.me, *node.keyring.credentials]
+        flagged = _accusations_by_invite(node, flagged, keys) | proven
     _clear_flags(node, [peer for peer in node.faulty if peer not in flagged])
     for peer, accusation in flagged.items():
         flag(node, peer, accusation)
@@ -47,11 +49,20 @@ def update(node: CoreState) -> None:
 
 def flag_by_invite(node: CoreState, peers: Iterable[PeerId]) -> None:
     """Flags those of `peers` whose invite is flagged, without waiting for the next `update`."""
-    if node.faulty and node.has_several_invites:
+    if node.faulty and node.keyring.has_several_invites:
         for peer, accusation in _accusations_by_invite(node, node.faulty, peers).items():
             if peer not in node.proofs:
                 flag(node, peer, accusation)
         node.membership.ignored = frozenset(node.faulty)
+
+
+def proof_against(node: CoreState, peer: PeerId) -> Record | None:
+    """Returns a false record signed by this key, or by another key of the same invite."""
+    if peer in node.proofs or not node.keyring.has_several_invites:
+        return node.proofs.get(peer)
+    invite = node.keyring.invite_of(peer)
+    proofs = (r for key, r in node.proofs.items() if node.keyring.invite_of(key) == invite)
+    return next(proofs, None)
 
 
 def _clear_flags(node: CoreState, no_longer_accused: Sequence[PeerId]) -> None:
@@ -70,14 +81,14 @@ def _clear_flags(node: CoreState, no_longer_accused: Sequence[PeerId]) -> None:
 
 def _voter_of(node: CoreState, peer: PeerId) -> PeerId:
     """Returns the voter that a key belongs to: its invite, or itself until several are known."""
-    return PeerId(node.invite_of(peer)) if node.has_several_invites else peer
+    return PeerId(node.keyring.invite_of(peer)) if node.keyring.has_several_invites else peer
 
 
 def _suspicions_by_voter(
     node: CoreState, suspicions_by_key: Sequence[tuple[PeerId, Sequence[Suspicion]]]
 ) -> list[Sequence[Suspicion]]:
     """Returns each voter's suspicions. An invite suspects whomever any of its keys suspects."""
-    if not node.has_several_invites:
+    if not node.keyring.has_several_invites:
         return [suspicions for _, suspicions in suspicions_by_key]
     views: dict[PeerId, list[Suspicion]] = {}
     for peer, suspicions in suspicions_by_key:
@@ -95,15 +106,15 @@ def _accusations_by_invite(
     If there are several accusations against an invite, one with a proof is preferred.
     """
     ranked = sorted(flagged.items(), key=lambda item: bool(item[1].proof))
-    invites = {node.invite_of(peer): accusation for peer, accusation in ranked}
-    accused = (peer for peer in peers if node.invite_of(peer) in invites)
-    return {peer: invites[node.invite_of(peer)] for peer in accused}
+    invites = {node.keyring.invite_of(peer): accusation for peer, accusation in ranked}
+    accused = (peer for peer in peers if node.keyring.invite_of(peer) in invites)
+    return {peer: invites[node.keyring.invite_of(peer)] for peer in accused}
 
 
 def _num_voters(node: CoreState) -> int:
     """Returns the number of voters, including those that fell silent only recently."""
     members = node.membership.members
-    counted = {_voter_of(node, p) for p in members} if node.has_several_invites else members
+    counted = {_voter_of(node, p) for p in members} if node.keyring.has_several_invites else members
     if len(counted) > SAMPLE_MAX:
         return SAMPLE_MAX  # In such a large swarm, we hear only a sample of the votes.
     voters = [

@@ -13,14 +13,20 @@ from collections.abc import Sequence
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import CatchUp
-from p2pdiloco.protocol.ending import rank_of
+from p2pdiloco.protocol.ending import is_agreed, is_confirmed, rank_of
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.register import FragmentProgress, PendingCatchUp
 from p2pdiloco.protocol.signed.lineage import Chain
-from p2pdiloco.protocol.state import UNBELIEVED_AFTER, CoreState
-from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
+from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.state_fetcher import (
+    DONORS_MAX,
+    UNBELIEVED_AFTER,
+    StateFetcher,
+    may_ask,
+    may_follow,
+)
 from p2pdiloco.protocol.wire import Head, Heartbeat
 
 LEAP_MAX = 1000
@@ -136,7 +142,7 @@ class Adoption:
             for member, heartbeat in node.membership.recent_heartbeats(node.now)
             if heartbeat.is_drained and self._believes(member.peer)
         }
-        ours = (node.is_confirmed, rank_of(node.heads), node.heads)
+        ours = (is_confirmed(node), rank_of(node.heads), node.heads)
         best = max(offers.values(), default=ours)
         _, _, best_heads = best
         if best_heads == node.heads or (best < ours and not node.end.sealed_by):
@@ -154,7 +160,7 @@ class Adoption:
             for register, ours, theirs in zip(node.registers, node.heads, heads, strict=True):
                 if ours != theirs:
                     self._fetcher.ask(register, node.rng.choice(holders))
-        elif node.is_agreed:
+        elif is_agreed(node):
             for register in node.registers:
                 node.ledger.share(register.index, register.version)
 
@@ -195,6 +201,6 @@ class Adoption:
         """Whether the peer's offer counts. If it has often failed to deliver, the offer counts only
         while we may ask it again."""
         node = self.node
-        if not node.may_follow(peer):
+        if not may_follow(node, peer):
             return False
-        return node.unhelpful.count(peer) < UNBELIEVED_AFTER or node.may_ask(peer)
+        return node.failed_donors.count(peer) < UNBELIEVED_AFTER or may_ask(node, peer)

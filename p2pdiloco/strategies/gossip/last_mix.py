@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from p2pdiloco.planning.gossip import MixSizes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import FetchMix, FinishRound, OpenMix
-from p2pdiloco.protocol.ending import ABSENT_S
+from p2pdiloco.protocol.ending import ABSENT_S, is_agreed
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
 from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.signed.lineage import Chain
@@ -81,12 +81,12 @@ class LastMix:
         learner has stalled, or if it lacks a valid state."""
         node = self.node
         self._swaps = []
-        if node.is_agreed or node.end.sealed_by or not node.has_learner:
+        if is_agreed(node) or node.end.sealed_by or not node.has_learner:
             return
-        if node.standstill.is_stalled:
+        if node.stall.is_stalled:
             node.note("no last mix, because this node's learner stands still")
             return
-        if not node.ready or not all(map(has_valid_state, node.registers)):
+        if not node.is_ready or not all(map(has_valid_state, node.registers)):
             node.note("no last mix, because this node has no model of its own to offer")
             return
         members = sorted(filter(self._may_take_part, node.membership.members))
@@ -115,7 +115,7 @@ class LastMix:
             if report.stage != "void":
                 node.send(sender, Mixing((report._replace(stage="void"),)))
             return
-        if not node.cooled_down(sender) or report.round > swap.round + LEAP_MAX:
+        if not node.is_trusted(sender) or report.round > swap.round + LEAP_MAX:
             swap.links.give_up(sender, "it is banned for invalid data")
         swap.rounds.setdefault(sender, report.round)
         if swap.links.heard(sender, report):

@@ -41,6 +41,7 @@ from p2pdiloco.planning.gossip import MixPlan
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import CutRound, FetchMix, FinishRound, OpenMix
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.learning.learner import hand_over, lose_pending
 from p2pdiloco.protocol.ledger import NOT_ASKED
 from p2pdiloco.protocol.mixing_plan import ALONE, GossipPlan, Row, Topology
@@ -48,6 +49,7 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.protocol.state import CoreState, RoundOutcome
+from p2pdiloco.protocol.state_fetcher import may_ask
 from p2pdiloco.protocol.wire import Heartbeat, Link, LinkStage, Mixing
 from p2pdiloco.strategies.gossip.adoption import LEAP_MAX
 from p2pdiloco.strategies.gossip.pair_exchange import LinkHistory, PairExchanges
@@ -130,10 +132,10 @@ class Gossiper:
     def has_last_work(self) -> bool:
         """Whether, at the end of the run, some of our steps are not in a finished round yet."""
         node = self.node
-        if node.standstill.is_stalled:
+        if node.stall.is_stalled:
             return False
         is_late = node.end.since is None or node.now > node.end.since + LAST_ROUND_S
-        return self.is_busy or (not is_late and any(map(node.local_steps, node.registers)))
+        return self.is_busy or (not is_late and any(r.local_steps for r in node.registers))
 
     @property
     def partners(self) -> list[PeerId]:
@@ -166,7 +168,7 @@ class Gossiper:
         if round_ is None or report.round > round_.round:
             return []
         links = round_.links(report.part) if report.round == round_.round else None
-        if not self.node.cooled_down(sender):
+        if not self.node.is_trusted(sender):
             # We do not mix with a banned peer. We tell it so, or it would wait for us.
             if links and sender in links.partners:
                 links.give_up(sender, "it is banned for invalid data")
@@ -192,7 +194,7 @@ class Gossiper:
         partner's is stored beside it."""
         round_ = self.rounds[links.mix.fragment]
         is_early = links.mix.part == "outer" and round_ and round_.stage is GossipStage.CUTTING
-        if not links.wants(peer) or not self.node.may_ask(peer) or is_early:
+        if not links.wants(peer) or not may_ask(self.node, peer) or is_early:
             return
         links.ask(peer)
         idle_timeout_s = None
@@ -206,7 +208,7 @@ class Gossiper:
         return self._histories[mix.fragment][peer] if mix.part == "start" else None
 
     def _period_s(self) -> float:
-        return self.node.times.inner_steps * self.node.swarm_step_s()
+        return self.node.times.inner_steps * pace.swarm_step_s(self.node)
 
     def _tell(self, peer: PeerId, links: Sequence[Link]) -> None:
         if links:
@@ -293,9 +295,9 @@ class Gossiper:
 
     def _advance(self, register: FragmentProgress, beats: bool) -> None:
         round_ = self.rounds[register.index]
-        if not self.node.ready and not (round_ and round_.stage is GossipStage.MIXING):
+        if not self.node.is_ready and not (round_ and round_.stage is GossipStage.MIXING):
             return
-        if round_ is None and self.node.pauses_learner and not self.node.local_steps(register):
+        if round_ is None and self.node.pauses_learner and not register.local_steps:
             return
         if round_ is None or (beats and self._has_no_partners(round_)):
             round_ = self._begin(register, round_)
@@ -351,14 +353,14 @@ class Gossiper:
         over.
         """
         node = self.node
-        own_steps = node.local_steps(register)
-        if not own_steps or node.settling or node.standstill.is_stalled or not node.learner_alive:
+        own_steps = register.local_steps
+        if not own_steps or node.settling or node.stall.is_stalled or not node.learner_alive:
             return False
-        due_steps = node.window(register).opens
+        due_steps = pace.window(node, register).opens
         others = [
             heartbeat
             for member, heartbeat in node.membership.ready(node.now)
-            if heartbeat.step_s > 0 and node.cooled_down(member.peer)
+            if heartbeat.step_s > 0 and node.is_trusted(member.peer)
         ]
         is_done = own_steps >= due_steps or node.learner.is_resting
         return (
@@ -380,7 +382,7 @@ class Gossiper:
         """Whether we have trained for so long that we end the round alone (see `OWN_PACE`)."""
         most_steps = OWN_PACE * due_steps
         trained_s = own_steps * self.node.step_s
-        return own_steps >= most_steps and trained_s >= most_steps * self.node.swarm_step_s()
+        return own_steps >= most_steps and trained_s >= most_steps * pace.swarm_step_s(self.node)
 
     def _time_out_partners(self, round_: GossipRound) -> None:
         """Gives up on late partners of a due round's Mix1. A vector in transit is awaited."""
@@ -432,7 +434,7 @@ class Gossiper:
         if round_.grace_until is None and len(links.whole().partners) + 1 >= times.quorum:
             quorum_s = node.now - round_.cut_at
             node.clocks.quorum_s.add(quorum_s)
-            grace = grace_s(times, node.swarm_step_s(), quorum_s, node.clocks.sync_s.value)
+            grace = grace_s(times, pace.swarm_step_s(node), quorum_s, node.clocks.sync_s.value)
             round_.grace_until = node.now + (self._planned_grace_s() or grace)
         if round_.grace_until is None:
             return
@@ -487,7 +489,7 @@ class Gossiper:
         """Ends the run's last round at once. With an outer rate of 1, the learner's steps enter our
         state unscaled, and the last mix then averages them."""
         node = self.node
-        if node.local_steps(register) and node.learner_alive:
+        if register.local_steps and node.learner_alive:
             for peer in round_.starts.waiting_for():
                 round_.starts.give_up(peer, "the run has reached its end")
                 self._tell(peer, [round_.starts.link(peer)])
@@ -531,7 +533,7 @@ class Gossiper:
         their_rounds = [
             heartbeat.heads[register.index].version
             for member, heartbeat in node.membership.ready(node.now)
-            if node.cooled_down(member.peer)
+            if node.is_trusted(member.peer)
         ]
         median = statistics.median_high([register.version + 1, *their_rounds])
         return max(register.version + 1, min(median, register.version + LEAP_MAX))

@@ -18,7 +18,7 @@ from p2pdiloco.planning.adaptive import Measurements, Scale
 from p2pdiloco.planning.gossip import MixSizes, plan_mixes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learning import learner
+from p2pdiloco.protocol.learning import learner, pace
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat, Message, Mixing
@@ -43,10 +43,10 @@ class GossipState(CoreState):
         if sizes is None:
             return
         heard = [heartbeat for _, heartbeat in self.membership.ready(self.now)]
-        own_mb_s = self.uplink_mb_s if self.ready else 0.0
+        own_mb_s = self.uplink_mb_s if self.is_ready else 0.0
         uplinks_mb_s = [own_mb_s, *(heartbeat.uplink_mb_s for heartbeat in heard)]
         steps_s = [self.step_s, *(heartbeat.step_s for heartbeat in heard)]
-        num_members = max(1, len(self.ready_peers) + self.ready)
+        num_members = max(1, len(self.ready_peers) + self.is_ready)
         measured = Measurements(
             steps_s=[step_s for step_s in steps_s if step_s],
             uplinks=[1e6 * mb_s for mb_s in uplinks_mb_s if mb_s],
@@ -74,8 +74,8 @@ class GossipState(CoreState):
             has_spreader=False,
             own_step_s=self.step_s,
             batch_steps=self.config.batch_steps,
-            own_least_steps=self.least_steps,
-            pace_least_steps=self.pace_least_steps(heard),
+            own_least_steps=pace.least_steps(self),
+            pace_least_steps=pace.fastest_least_steps(self, heard),
             run_s=tokens / (num_members * statistics.median_low(speeds)) if speeds else 0.0,
         )
 

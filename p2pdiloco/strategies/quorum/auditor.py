@@ -107,10 +107,10 @@ class Auditor:
         """
         node = self.node
         maker = record.synchronizer
-        if not node.config.is_robust or not node.ready or maker == node.me:
+        if not node.config.is_robust or not node.is_ready or maker == node.me:
             return
-        member = node.member_of(maker)
-        listed = (part.peer for part in record.contributors if node.member_of(part.peer) != member)
+        member = node.keyring.member_of(maker)
+        listed = (p.peer for p in record.contributors if node.keyring.member_of(p.peer) != member)
         # Only known members count. A synchronizer could invent keys, which would never audit it.
         others = [peer for peer in listed if peer == node.me or peer in node.membership.members]
         if is_news:
@@ -122,7 +122,8 @@ class Auditor:
         if cosine is not None and self._is_unlike_ours(record.fragment, cosine):
             wanted = AUDITS_PER_UNLIKE_MERGE
         # Each possible auditor draws by itself, so that `wanted` audits are expected in all.
-        if node.rng.random() * node.count_members(others or node.membership.members) < wanted:
+        num_auditors = node.keyring.count_members(others or node.membership.members)
+        if node.rng.random() * num_auditors < wanted:
             self.audit(record)
 
     def audit(self, record: Record) -> None:
@@ -145,7 +146,7 @@ class Auditor:
         node = self.node
         if not node.config.is_robust:
             raise PeerError("it disputes a merge, this run has no audits")
-        is_heard = node.cooled_down(sender) and self._accuser_pauses.over(sender, node.now)
+        is_heard = node.is_trusted(sender) and self._accuser_pauses.over(sender, node.now)
         if record.synchronizer in node.proofs or not is_heard:
             return
         check_record(record, node.config.run_id, node.signer)
@@ -208,7 +209,7 @@ class Auditor:
         node.proofs[maker] = record
         invites.learn_maker(node, record)
         verdicts.flag(node, maker, accusation_of(record, flaw))
-        verdicts.flag_by_invite(node, [node.me, *node.credentials])
+        verdicts.flag_by_invite(node, [node.me, *node.keyring.credentials])
         for peer in node.membership.audience(node.now, node.rng):
             node.send(peer, Disputed(record))
         self._on_conviction()
@@ -220,8 +221,11 @@ class Auditor:
         """
         node = self.node
         keys = list(node.proofs)
-        counts = Counter(map(node.invite_of, keys))
-        spare = (p for p in keys if not node.credential_of(p) or counts[node.invite_of(p)] > 1)
+        counts = Counter(map(node.keyring.invite_of, keys))
+        keyring = node.keyring
+        spare = (
+            p for p in keys if not keyring.credential_of(p) or counts[keyring.invite_of(p)] > 1
+        )
         return next(spare, keys[0])
 
     def _start(self, record: Record, accuser: PeerId | None) -> None:
@@ -234,7 +238,8 @@ class Auditor:
 
     def _stands_out(self, register: QuorumRegister, record: Record) -> bool:
         """Returns whether the merge deserves more audits than usual."""
-        is_few = self.node.count_members(self.node.membership.members) <= UNTRIED_MEMBERS_MAX
+        num_members = self.node.keyring.count_members(self.node.membership.members)
+        is_few = num_members <= UNTRIED_MEMBERS_MAX
         if record.is_final or (is_few and record.synchronizer not in self._passed_audit):
             return True
         parent = register.chain.record(record.version - 1) if register.chain else None

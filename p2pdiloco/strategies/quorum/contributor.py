@@ -14,7 +14,7 @@ In a round of two stages, an aggregator invites us, and `upstream` names the syn
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, rollback
 from p2pdiloco.protocol.actions import DropContribution, PauseLearner, PrepareContribution
 from p2pdiloco.protocol.events import DeclineReason
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
@@ -122,7 +122,7 @@ def reason_not_to_join(
         raise PeerError("it opened a round under a term that its version does not belong to")
     if round_id.attempt > register.attempt_in(round_id.term) + ATTEMPT_LEAP_MAX:
         raise PeerError("it opened a round under an attempt far ahead of any seen")
-    if not node.ready or chain is None:
+    if not node.is_ready or chain is None:
         return "not taking part at the moment"
     reason = _reason_not_to_trust(node, register, sender)
     if reason:
@@ -151,9 +151,9 @@ def _may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool
     """
     if not node.config.is_robust or not register.chain:
         return True
-    invite = node.invite_of(peer)
+    invite = node.keyring.invite_of(peer)
     elected = node.elections.next_term(register).synchronizer
-    if invite == node.invite_of(node.me) or not elected or invite == node.invite_of(elected):
+    if not elected or invite in (node.keyring.invite_of(node.me), node.keyring.invite_of(elected)):
         return True
     newest = register.chain.records[-max(TURNS_SEEN, 4 * node.config.term_merges) :]
     return 2 * sum(record.invite == invite for record in newest) <= max(len(newest), TURNS_SEEN)
@@ -161,7 +161,7 @@ def _may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool
 
 def _reason_not_to_trust(node: QuorumState, register: QuorumRegister, sender: PeerId) -> str | None:
     """Returns why the sender, or our own state of the fragment, cannot be trusted now."""
-    if not node.cooled_down(sender):
+    if not node.is_trusted(sender):
         return "taken to be faulty" if sender in node.faulty else "banned for invalid data"
     if register.distrusted:
         return "its own state is being replaced"
@@ -185,7 +185,7 @@ def _reason_not_to_offer(
     if _sits_out(node, round_id):
         return DeclineReason.SLOW_UPLINK
     if (
-        node.standstill.is_stalled and not node.stragglers.is_slow
+        node.stall.is_stalled and not node.stragglers.is_slow
     ):  # A slow learner offers its last snapshot.
         return "the learner stands still"
     is_too_late = node.is_ending and not node.step_s  # Its first step would be overwritten.
@@ -227,9 +227,9 @@ def decline(
     register = node.registers[round_id.fragment]
     witness = None
     lacks_step = reason is DeclineReason.NO_NEW_STEP
-    is_at_work = lacks_step and node.stragglers.is_slow and not node.standstill.is_stalled
+    is_at_work = lacks_step and node.stragglers.is_slow and not node.stall.is_stalled
     is_at_work |= reason is DeclineReason.SLOW_UPLINK
-    if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
+    if node.config.rolls_out and node.config.adaptive and register.local_steps:
         # Steps without any tokens mean that our share of the rollouts was empty.
         is_at_work = not node.ledger.pending[register.index]
     is_on_head = register.chain and register.chain.digest == parent
@@ -296,7 +296,7 @@ def _would_end_unwitnessed(node: QuorumState, register: QuorumRegister) -> bool:
     version = register.version
     here = ((invite, h) for invite, h in node.merge_partners() if h.heads[p].version == version)
     stepped = {invite for invite, heartbeat in here if heartbeat.local_steps[p]}
-    return len(stepped) <= 1 and node.invite_of(node.me) not in stepped
+    return len(stepped) <= 1 and node.keyring.invite_of(node.me) not in stepped
 
 
 def prepared(node: QuorumState, event: events.ContributionPrepared) -> ContributionReady | None:
@@ -377,8 +377,9 @@ def lineage_changed(node: QuorumState, register: QuorumRegister) -> None:
     chain = register.chain
     offer = register.offer
     assert chain
-    if register.index in node.going_back:
-        node.ledger.go_back(register.index, targets_of(node.rollback)[register.index].version)
+    if register.index in node.rolling_back:
+        target = targets_of(rollback.newest(node))[register.index]
+        node.ledger.go_back(register.index, target.version)
     if offer:
         node.do(DropContribution(register.index))
         if offer.round.version - 1 != register.installed:
@@ -400,7 +401,7 @@ def branch_lost(node: QuorumState, register: QuorumRegister, first: int, last: i
     before = node.ledger.totals().lost.get(BRANCH, 0)
     for version in range(first, last + 1):
         node.ledger.revise(register.index, version, 0)
-    if register.index in node.going_back:
+    if register.index in node.rolling_back:
         return  # A note would count only the newest of the versions that the rollback has undone.
     lost = node.ledger.totals().lost.get(BRANCH, 0) - before
     why = register.revert.reason if register.revert else "a heavier lineage has won"

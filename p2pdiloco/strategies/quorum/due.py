@@ -12,9 +12,11 @@ from typing import NamedTuple
 
 from p2pdiloco.pacing import schedule
 from p2pdiloco.planning.adaptive import RoundPlan
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.learning.speed import is_behind, learning_speed
 from p2pdiloco.protocol.membership import Heard
 from p2pdiloco.protocol.register import FragmentProgress
+from p2pdiloco.protocol.state_fetcher import may_ask
 from p2pdiloco.strategies.quorum import last_merge
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.timing import gather_timeout_s
@@ -79,7 +81,7 @@ def learners_progress(
     version = register.version
     learners = []
     if node.step_s > 0:
-        steps = node.local_steps(register)
+        steps = register.local_steps
         learners.append(LearnerProgress(steps, register.asks_for_time, node.step_s))
     for member, beat in others:
         if beat.step_s <= 0:
@@ -87,7 +89,7 @@ def learners_progress(
         if beat.heads[p].version == version:
             asks_for_time = p in beat.asks_for_time
             learners.append(LearnerProgress(beat.local_steps[p], asks_for_time, beat.step_s))
-        elif node.may_ask(member.peer):
+        elif may_ask(node, member.peer):
             learners.append(LearnerProgress(0, False, beat.step_s))
     return learners
 
@@ -112,10 +114,11 @@ def _is_due_by_spec(
     """Returns whether the round is due by the H of the spec, and is not put off."""
     times = node.config.times
     steps = [each.steps for each in learners]
-    if not schedule.is_due(times, register.index, register.version, steps, node.offset(register)):
+    offset = pace.offset(node, register)
+    if not schedule.is_due(times, register.index, register.version, steps, offset):
         return False
     asking = [each.asks_for_time for each in learners]
-    return not schedule.is_put_off(node.window(register), steps, asking)
+    return not schedule.is_put_off(pace.window(node, register), steps, asking)
 
 
 # -------------------------------------------------------------------- the end of the run
@@ -143,7 +146,7 @@ def _is_due_early(node: QuorumState, register: QuorumRegister, others: Heard) ->
     working = learners_progress(node, register, [(m, h) for m, h in others if not h.is_resting])
     if node.learner.is_resting:
         working = working[1:]  # Ours comes first.
-    opens = node.window(register).opens
+    opens = pace.window(node, register).opens
     return any(steps) and (is_half_resting or all(each.steps >= opens for each in working))
 
 
@@ -208,17 +211,17 @@ def _share_progress(
     node: QuorumState, register: QuorumRegister, others: Heard
 ) -> list[ShareProgress]:
     """Returns how far each active RL learner is, leaving out those that are behind."""
-    due = node.window(register).opens
+    due = pace.window(node, register).opens
     learners = []
     if node.step_s > 0 and not is_behind(node):
-        is_done = node.local_steps(register) >= due
+        is_done = register.local_steps >= due
         speed = learning_speed(node)
         learners.append(
             ShareProgress(is_done, node.tokens_per_s > 0, due * node.step_s, speed, is_own=True)
         )
     for member, beat in others:
         is_here = beat.heads[register.index].version == register.version
-        if beat.step_s > 0 and not beat.is_behind and (is_here or node.may_ask(member.peer)):
+        if beat.step_s > 0 and not beat.is_behind and (is_here or may_ask(node, member.peer)):
             is_done = is_here and beat.local_steps[register.index] >= due
             learners.append(
                 ShareProgress(

@@ -247,8 +247,8 @@ class Elections:
         node = self._node
         if peer == node.me:
             return peer not in node.faulty
-        is_awake = node.is_alive(peer) and self.timed_out.over(node.member_of(peer), node.now)
-        return is_awake and node.cooled_down(peer)
+        has_timed_out = not self.timed_out.over(node.keyring.member_of(peer), node.now)
+        return node.is_alive(peer) and node.is_trusted(peer) and not has_timed_out
 
     def drawing(self, fragment: int, term: int, attempt: int) -> Drawing:
         """Returns the election for this attempt."""
@@ -276,7 +276,7 @@ class Elections:
         membership = node.membership
         if len(membership.members) > AT_ONCE_MAX and not beats:
             return False
-        inputs = (membership.revision, weight(node.uplink_mb_s) if node.ready else None)
+        inputs = (membership.revision, weight(node.uplink_mb_s) if node.is_ready else None)
         if inputs == self._updated_for:
             return False
         self._updated_for = inputs
@@ -286,7 +286,7 @@ class Elections:
         for peer in changed:
             self._update_candidate(peer)
         if node.config.is_robust:
-            changed = self._seats.update(self._candidates, node.invite_of)
+            changed = self._seats.update(self._candidates, node.keyring.invite_of)
         for drawing, peer in product(self._drawings.values(), changed):
             drawing.changed(peer)
         membership.changed.clear()
@@ -307,10 +307,11 @@ class Elections:
         candidate.
         """
         node = self._node
-        mine = node.uplink_mb_s if node.ready else None
+        mine = node.uplink_mb_s if node.is_ready else None
         uplink_mb_s = mine if peer == node.me else node.membership.candidate(peer)
         self._candidates.pop(peer, None)
-        if uplink_mb_s is not None and (node.credential_of(peer) or not node.config.is_robust):
+        lacks_credential = node.config.is_robust and not node.keyring.credential_of(peer)
+        if uplink_mb_s is not None and not lacks_credential:
             self._candidates[peer] = uplink_mb_s
 
     def _next_term_number(self, register: FragmentProgress) -> int:

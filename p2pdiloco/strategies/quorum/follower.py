@@ -18,7 +18,7 @@ from dataclasses import replace
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.planning.adaptive import UPLINK_ASSUMED, UPLINK_MIN
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, rollback
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning.learner import hand_over
@@ -33,8 +33,9 @@ from p2pdiloco.protocol.signed.lineage import (
     check_links,
     check_record,
 )
-from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
+from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher, may_ask
 from p2pdiloco.protocol.trust import verdicts
+from p2pdiloco.protocol.trust.verdicts import proof_against
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum import contributor, election, offers, spreading, unwitnessed_work
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of, check_new
@@ -90,14 +91,14 @@ class Follower(StateFetcher):
         register = node.registers[record.fragment]
         if register.chain and register.chain.judge(record) is Verdict.KNOWN:
             return  # Gossip brings each record several times, and we check its signature only once.
-        if node.config.is_robust and record.epoch != node.epoch:
+        if node.config.is_robust and record.epoch != rollback.epoch(node):
             return  # One of us lacks a rollback order, which the next heartbeat will reveal.
         # Each of these three checks raises PeerError for an invalid record.
         check_record(record, node.config.run_id, node.signer)
         check_groups(record, node.signer)
         check_new(self.auditor, register.chain, [record])
-        is_false = record.digest == register.disbelieved or node.proof_against(record.synchronizer)
-        if is_false or not node.may_ask(sender):
+        is_false = record.digest == register.disbelieved or proof_against(node, record.synchronizer)
+        if is_false or not may_ask(node, sender):
             node.refuse("a record that is discredited, or from a peer in backoff")
             return
         if register.chain is None:
@@ -154,7 +155,7 @@ class Follower(StateFetcher):
         """
         node = self.node
         if not spreading.has_failed_lately(node, parent):
-            node.failed_spreaders.begin(node.member_of(parent), node.now)
+            node.failed_spreaders.begin(node.keyring.member_of(parent), node.now)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Asks the sender for each lineage in its heartbeat that would be better than ours."""
@@ -162,7 +163,8 @@ class Follower(StateFetcher):
         self.reverts.heartbeat(sender, heartbeat)
         self.check.heartbeat(sender, heartbeat)
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
-            if not (register.gains_from_head(head) and self.node.obeys(register.index, head)):
+            is_better = register.gains_from_head(head)
+            if not (is_better and rollback.allows(self.node, register.index, head)):
                 continue
             if self.check.defers(register, head):
                 continue
@@ -246,7 +248,7 @@ class Follower(StateFetcher):
             self.check.announce_refusal(refusal.work)
         if refusal.work and refusal.skips_maker:
             leader, term, attempt = node.elections.next_term(register)
-            if leader and node.invite_of(leader) == refusal.work.invite:
+            if leader and node.keyring.invite_of(leader) == refusal.work.invite:
                 register.fence = max(register.fence, (term, attempt + 1))
         if refusal.usable and register.gains_from(refusal.usable[-1].weight):
             return refusal.usable
@@ -366,7 +368,7 @@ class Follower(StateFetcher):
         holders = [
             m.peer
             for m, h in node.membership.ready(node.now)
-            if h.heads[p].version >= version and node.may_ask(m.peer)
+            if h.heads[p].version >= version and may_ask(node, m.peer)
         ]
         holders = node.rng.sample(holders, len(holders))
         maker = [target.synchronizer] if target else []
@@ -392,7 +394,7 @@ class Follower(StateFetcher):
             node.merges += 1
             contributor.version_reached(node, register)
             remember(node, event.record, None)
-            node.elections.timed_out.forgive(node.member_of(event.record.synchronizer))
+            node.elections.timed_out.forgive(node.keyring.member_of(event.record.synchronizer))
             if pursuit.is_news:
                 self.synchronizer.announcer.announce(event.record, pursuit.source)
             if pursuit.catch_up.snapshot is None and pursuit.target - event.version < AUDITED_LAG:
@@ -407,9 +409,9 @@ class Follower(StateFetcher):
         node = self.node
         register.pursuit = None
         node.note(_describe_catch_up(register, pursuit))
-        node.unhelpful.forgive(pursuit.source)
+        node.failed_donors.forgive(pursuit.source)
         if pursuit.catch_up.stream_s and not spreading.has_failed_lately(node, pursuit.source):
-            node.failed_spreaders.forgive(node.member_of(pursuit.source))
+            node.failed_spreaders.forgive(node.keyring.member_of(pursuit.source))
         register.due_since = None
         self.check.reached(register)
         self.changes.reached(register)

@@ -6,6 +6,8 @@ the last merge is *dense*: it sends every value, and so is the plain mean of the
 """
 
 from p2pdiloco.planning.link_budget import DENSE
+from p2pdiloco.protocol import rollback
+from p2pdiloco.protocol.ending import is_agreed, seal_in_force
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 
@@ -42,7 +44,7 @@ def is_dense(node: CoreState, register: FragmentProgress) -> bool:
     is_decided = (offer and offer.is_dense) or (head and head.density == DENSE)
     # The product is the number of *turnovers*: how often each value was sent, on average.
     has_few_turnovers = register.version * density < least
-    return bool(is_decided) or (has_few_turnovers and not node.is_agreed)
+    return bool(is_decided) or (has_few_turnovers and not is_agreed(node))
 
 
 def extra_time_s(node: CoreState) -> float:
@@ -57,8 +59,8 @@ def is_made(node: CoreState, register: FragmentProgress) -> bool:
     if not node.is_ending:
         return False
     head = register.chain.head if register.chain else None
-    has_final_rollback = node.rollback and node.orders.has_final_rollback
-    is_sealed = node.end.sealed_by or node.seal_in_force
+    has_final_rollback = rollback.newest(node) and node.orders.has_final_rollback
+    is_sealed = node.end.sealed_by or seal_in_force(node)
     return bool(is_sealed or has_final_rollback or (head and head.is_final))
 
 

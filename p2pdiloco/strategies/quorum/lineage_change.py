@@ -11,12 +11,13 @@ model.
 
 from collections.abc import Callable
 
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, rollback
 from p2pdiloco.protocol.actions import DropFallback, KeepFallback
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import PendingCatchUp, RevertCause
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.protocol.state_fetcher import better_heads
 from p2pdiloco.protocol.state_parts import LineageChange
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
@@ -96,7 +97,7 @@ class LineageChanges:
             return
         if node.change is None:
             tokens = min(head.tokens_total for head in node.heads)
-            epoch = None if node.going_back else node.epoch
+            epoch = None if node.rolling_back else rollback.epoch(node)
             node.change = LineageChange(tokens_before=tokens, epoch=epoch, active_at=node.now)
             if node.config.is_robust:  # In other runs, the ledger cannot go back at a restart.
                 self._fallback.hold(self)
@@ -123,7 +124,7 @@ class LineageChanges:
         if change is None:
             return
         lacking = (r for r in node.registers if not change.has_arrived.get(r.index))
-        if any(r.pursuit or r.revert or node.better_heads(r) for r in lacking):
+        if any(r.pursuit or r.revert or better_heads(node, r) for r in lacking):
             change.active_at = node.now
         elif not (self._needs_whole_model(change) and self._is_partial(change)):
             self._end()
@@ -135,7 +136,7 @@ class LineageChanges:
     def _needs_whole_model(self, change: LineageChange) -> bool:
         """Returns whether the node must not keep a mix of lineages, as it will train no more."""
         node = self._node
-        return node.is_ending and change.epoch == node.epoch and not change.is_given_up
+        return node.is_ending and change.epoch == rollback.epoch(node) and not change.is_given_up
 
     def _may_still_complete(self) -> bool:
         node = self._node

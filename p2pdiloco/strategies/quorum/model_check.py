@@ -24,10 +24,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from p2pdiloco.planning.evaluation import check_period_s
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, rollback
 from p2pdiloco.protocol.actions import EvaluateModel
+from p2pdiloco.protocol.ending import ending_owner, seal_in_force
 from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.learning.learner import is_loading
 from p2pdiloco.protocol.names import name_and_id
+from p2pdiloco.protocol.state_fetcher import better_heads
 from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
 from p2pdiloco.strategies.quorum import unwitnessed_work
 from p2pdiloco.strategies.quorum.lineage_change import SharedFallback
@@ -153,7 +156,7 @@ class ModelCheck:
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
         """Returns whether to ignore an announced head, whose records would only have to wait."""
-        owner = self.node.ending_owner
+        owner = ending_owner(self.node)
         if owner and owner.heartbeat and owner.heartbeat.heads[register.index] == head:
             return False
         if self.node.end.sealed_by:  # A sealed model needs no check.
@@ -170,7 +173,7 @@ class ModelCheck:
 
         Returns whether to fetch it now.
         """
-        if self.node.going_back:
+        if self.node.rolling_back:
             return False  # A half-reverted model is no fallback, and has no loss to compare with.
         if self.stage is Stage.IDLE and self._is_evaluating:
             return False  # An earlier trial's evaluation would be mistaken for this one's.
@@ -217,7 +220,7 @@ class ModelCheck:
             return
         if self.rivals.begin_trial(sender, heartbeat):
             self._begin()
-            self._progress.makers = [PeerId(self.node.invite_of(sender))]
+            self._progress.makers = [PeerId(self.node.keyring.invite_of(sender))]
             self._trial.awaited = {register.index for register in self.rivals.contested}
 
     def reached(self, register: QuorumRegister) -> None:
@@ -264,7 +267,7 @@ class ModelCheck:
             self._trial.refusal = ""
         is_due = self._progress.evaluate_at is not None
         # The owner's node checks before its learner is up, but nobody should wait for that.
-        lacks_learner = self.node.is_loading and self.node.config.is_owner
+        lacks_learner = is_loading(self.node) and self.node.config.is_owner
         self._trial.is_put_off = (is_due and not self._can_evaluate) or (
             self.is_busy and lacks_learner
         )
@@ -296,13 +299,14 @@ class ModelCheck:
         or if the trial was put off and its work is no longer on offer.
         """
         node = self.node
-        owner = node.ending_owner
+        owner = ending_owner(node)
         if owner and owner.heartbeat and owner.heartbeat.heads == node.heads:
             return True
         if beats and self.stage is Stage.PREPARING and self._trial.is_put_off:
             waiting = (node.registers[p] for p in self._trial.awaited)
-            return self._progress.epoch != node.epoch or not any(map(self._is_on_offer, waiting))
-        return self._progress.epoch != node.epoch
+            is_on_offer = any(map(self._is_on_offer, waiting))
+            return self._progress.epoch != rollback.epoch(node) or not is_on_offer
+        return self._progress.epoch != rollback.epoch(node)
 
     @property
     def _on_trial(self) -> list[QuorumRegister]:
@@ -316,7 +320,7 @@ class ModelCheck:
         self._fallback.hold(self)
         first_heads = (*digests, *self._fallback.digests)
         self._progress = _Progress(
-            epoch=node.epoch,
+            epoch=rollback.epoch(node),
             num_merges=unwitnessed_work.num_merges(node),
             first_heads=first_heads,
             work_since=node.now,
@@ -329,7 +333,7 @@ class ModelCheck:
     def _hold_the_rest(self) -> None:
         """Keeps unfetched fragments out of rounds, as a merge would outweigh the work on trial."""
         for register in self.node.registers:
-            if register.index not in self._progress.fetched and self.node.better_heads(register):
+            if register.index not in self._progress.fetched and better_heads(self.node, register):
                 self._trial.awaited.add(register.index)
 
     def _prepare(self) -> None:
@@ -395,8 +399,9 @@ class ModelCheck:
         Otherwise any member could stop all merges during a trial, and make honest work fail it.
         """
         node = self.node
-        has_work = peer in self._progress.holders or node.invite_of(peer) in self._progress.makers
-        return node.cooled_down(peer) and (has_work or node.unhelpful.over(peer, node.now))
+        invite = node.keyring.invite_of(peer)
+        has_work = peer in self._progress.holders or invite in self._progress.makers
+        return node.is_trusted(peer) and (has_work or node.failed_donors.over(peer, node.now))
 
     @property
     def _can_evaluate(self) -> bool:
@@ -405,7 +410,7 @@ class ModelCheck:
             return True
         if not node.learner_alive:  # Only the owner's node has another process for that.
             return node.config.is_owner
-        return node.is_ending or not node.standstill.is_stalled
+        return node.is_ending or not node.stall.is_stalled
 
     def _evaluate_if_due(self) -> None:
         node = self.node
@@ -417,7 +422,7 @@ class ModelCheck:
             self._progress.evaluate_at = None
             self._asked_at = node.now
             node.do(EvaluateModel())
-        elif is_overdue and node.is_ending and not node.seal_in_force:
+        elif is_overdue and node.is_ending and not seal_in_force(node):
             self._give_up("no learner is running")
 
     def _evaluation_failed(self, failure: str) -> None:
@@ -486,8 +491,8 @@ class ModelCheck:
         node = self.node
         if not node.orders.roster.entries:
             return False
-        owners = {each.invite for each in node.credentials.values() if each.is_owners}
-        partners = node.training_invites() - {node.invite_of(node.me)}
+        owners = {each.invite for each in node.keyring.credentials.values() if each.is_owners}
+        partners = node.training_invites() - {node.keyring.invite_of(node.me)}
         return {*self._progress.makers, *partners} <= owners
 
     def _begin_revert(self, reason: str) -> None:
@@ -509,7 +514,8 @@ class ModelCheck:
     @property
     def _witnessed(self) -> tuple[int, int]:
         """The epoch and the witnessed tokens of our model, which grow with each witnessed merge."""
-        return self.node.epoch, sum(head_of(r.chain).tokens_witnessed for r in self.node.registers)
+        tokens_witnessed = sum(head_of(r.chain).tokens_witnessed for r in self.node.registers)
+        return rollback.epoch(self.node), tokens_witnessed
 
     @property
     def _work_name(self) -> str:
@@ -521,7 +527,9 @@ class ModelCheck:
     def _name_maker(self, invite: str) -> str:
         """Names the invite's member, or the invite if it has several or none that we know."""
         node = self.node
-        members = [m for m in node.membership.members.values() if node.invite_of(m.peer) == invite]
+        members = [
+            m for m in node.membership.members.values() if node.keyring.invite_of(m.peer) == invite
+        ]
         if len(members) == 1:
             return name_and_id(members[0].peer, members[0].name)
         return f"invite {invite[:8]}"

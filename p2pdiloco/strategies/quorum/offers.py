@@ -6,10 +6,13 @@ whether a lineage that may be followed is heavier than ours, and how to reach it
 
 from dataclasses import dataclass, replace
 
+from p2pdiloco.protocol.ending import ending_owner, would_reopen
 from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.register import RevertCause
 from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.trust.verdicts import proof_against
 from p2pdiloco.strategies.quorum import unwitnessed_work
 from p2pdiloco.strategies.quorum.reverts import ordered_part, sound_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -88,7 +91,7 @@ def judge(node: QuorumState, offer: RecordsFetched, rivals: Rivals) -> Judgement
     # 5. Witnesses.
     if not _needs_witnesses(node, offer.peer):
         return Follow(records)
-    if register.chain is None or register.index in node.going_back:
+    if register.chain is None or register.index in node.rolling_back:
         return _judge_without_model(node, offer)
     work = unwitnessed_work.find(node, register, records)
     if work is None or not register.gains_from(records[-1].weight):
@@ -107,7 +110,7 @@ def _objection_at_the_end(node: QuorumState, offer: RecordsFetched) -> str:
     revert = node.registers[offer.fragment].revert
     if revert and revert.cause is RevertCause.FINAL_MODEL and offer.peer != node.me:
         return "only the sealed model or this node's old one may replace the fragment"
-    if offer.records and node.would_reopen(offer.records[-1].tokens_total):
+    if offer.records and would_reopen(node, offer.records[-1].tokens_total):
         return "its lineage has not reached the end of the run"
     return ""
 
@@ -118,9 +121,9 @@ def _needs_witnesses(node: QuorumState, donor: PeerId) -> bool:
     A node that is itself proven faulty needs neither, because it can never vouch for what it
     follows.
     """
-    owner = node.ending_owner
+    owner = ending_owner(node)
     is_trusted = donor in (node.me, node.end.sealed_by, owner and owner.peer)
-    return node.config.is_robust and not is_trusted and not node.proof_against(node.me)
+    return node.config.is_robust and not is_trusted and not proof_against(node, node.me)
 
 
 def _judge_without_model(node: QuorumState, offer: RecordsFetched) -> Judgement:
@@ -171,7 +174,7 @@ def _displaces_more_work(node: QuorumState, offer: RecordsFetched, witnessed: Re
 
 def _is_too_brief(node: QuorumState, register: QuorumRegister, work: UnwitnessedWork) -> bool:
     """Returns whether the other members would lose more time in a trial than the work has taken."""
-    period_s = node.times.inner_steps * node.pace_s()
+    period_s = pace.period_s(node)
     is_new = register.index not in node.trial.heads and not work.has_lapsed_witness
     is_brief = is_new and work.duration_s < max(BRIEF_S, 2 * period_s)
     return is_brief and not node.is_ending and len(node.training_invites() - {work.invite}) > 1

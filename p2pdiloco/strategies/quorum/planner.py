@@ -12,6 +12,7 @@ from math import inf
 from p2pdiloco.planning import adaptive
 from p2pdiloco.planning.link_budget import DENSE, HELPLESS_S, PERIOD_LONG_S, merge_density
 from p2pdiloco.planning.rollouts import plan_waits
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum import spreading
 from p2pdiloco.strategies.quorum.state import QuorumState
@@ -32,7 +33,7 @@ def replan(node: QuorumState) -> None:
     measured = _measurements(node, heartbeats)
     times = node.config.times
     if node.config.rolls_out:
-        num_members = len(heartbeats) + node.ready
+        num_members = len(heartbeats) + node.is_ready
         node.plan = plan_waits(times, payload_sizes, measured, num_members, node.work_s)
     elif measured.steps_s:
         node.plan = adaptive.plan_rounds(times, payload_sizes, measured)
@@ -100,7 +101,8 @@ def _serving_uplinks(node: QuorumState) -> list[float]:
 
 def _scale(node: QuorumState, heartbeats: Sequence[Heartbeat]) -> adaptive.Scale:
     """Returns the swarm's size and the run's length. An endless run counts as half done."""
-    num_members = node.count_members(node.ready_peers) + (node.ready or node.cannot_help)
+    counts_itself = node.is_ready or node.is_uplink_too_slow
+    num_members = node.keyring.count_members(node.ready_peers) + counts_itself
     speeds = [
         speed for speed in (node.tokens_per_s, *(h.tokens_per_s for h in heartbeats)) if speed
     ]
@@ -112,8 +114,8 @@ def _scale(node: QuorumState, heartbeats: Sequence[Heartbeat]) -> adaptive.Scale
         has_spreader=spreading.spreader_for(node, node.uplink_of(node.me)) is not None,
         own_step_s=node.step_s,
         batch_steps=node.config.batch_steps,
-        own_least_steps=node.least_steps,
-        pace_least_steps=node.pace_least_steps(heartbeats),
+        own_least_steps=pace.least_steps(node),
+        pace_least_steps=pace.fastest_least_steps(node, heartbeats),
         rates_follow_members=not node.config.scales_outer_only,
         steers=node.config.autoscales,
         run_s=tokens / (max(1, num_members) * statistics.mean(speeds)) if speeds else 0.0,
@@ -127,8 +129,8 @@ def _review_uplink(node: QuorumState) -> None:
     is_too_slow = node.plan and node.plan.needed_uplink and node.step_s
     node.too_slow_since = min(node.too_slow_since, node.now) if is_too_slow else inf
     stays_out = node.now >= node.too_slow_since + HELPLESS_S
-    if stays_out and not node.cannot_help:
+    if stays_out and not node.is_uplink_too_slow:
         node.note("this node's uplink is too slow for the rounds, so it does not train")
-    elif node.cannot_help and not stays_out:
+    elif node.is_uplink_too_slow and not stays_out:
         node.note("this node takes part in the rounds again")
-    node.cannot_help = stays_out
+    node.is_uplink_too_slow = stays_out

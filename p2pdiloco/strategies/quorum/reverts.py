@@ -24,7 +24,7 @@ go back to, that costs the fragment 20 s, and is tried ever more seldom.
 from collections.abc import Callable, Sequence
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, rollback
 from p2pdiloco.protocol.actions import DropContribution
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.events import RecordsFetched
@@ -33,7 +33,8 @@ from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.register import Revert, RevertCause
 from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH, Chain, Record, describe
 from p2pdiloco.protocol.signed.orders import Order, Target, targets_of
-from p2pdiloco.protocol.state import STRIKE_MAX_S
+from p2pdiloco.protocol.state import BAN_MAX_S
+from p2pdiloco.protocol.trust.verdicts import proof_against
 from p2pdiloco.protocol.wire import Heartbeat, head_of
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -55,7 +56,7 @@ class Reverts:
         self._unreviewed: dict[int, QuorumRegister] = {}
         self._usurped: set[int] = set()
         """The fragments that were reverted because they were usurped, and that still are."""
-        self._returns = [Backoff(2 * REVERT_S, STRIKE_MAX_S) for _ in node.registers]
+        self._returns = [Backoff(2 * REVERT_S, BAN_MAX_S) for _ in node.registers]
         """For each fragment, the members to whose head it has lately tried to return."""
 
     def review_all(self) -> None:
@@ -145,7 +146,7 @@ class Reverts:
             head = heartbeat.heads[register.index]
             is_near = chain.version - head.version <= USURPED_WINDOW
             lags = is_near and chain.digest_at(head.version) == head.digest
-            lagger = node.member_of(member.peer)
+            lagger = node.keyring.member_of(member.peer)
             if not lags or member.peer in node.faulty or not returns.over(lagger, node.now):
                 continue
             if is_usurped(node, [r for r in chain.records if r.version > head.version]):
@@ -161,7 +162,7 @@ class Reverts:
         witnessed merges.
         """
         node = self.node
-        if register.revert or node.end.sealed_by or not node.proof_against(node.me):
+        if register.revert or node.end.sealed_by or not proof_against(node, node.me):
             return
         heard = node.membership.recent_heartbeats(node.now)
         heads = [h.heads[register.index] for member, h in heard if member.peer not in node.faulty]
@@ -186,7 +187,7 @@ class OwnerRollback:
     def __init__(self, node: QuorumState, revert: Callable[[QuorumRegister, Revert], None]) -> None:
         self.node = node
         self._revert = revert
-        self._order = node.rollback
+        self._order = rollback.newest(node)
         self._stale: set[int] = set()
         """The fragments that have not been reverted since the order arrived.
 
@@ -197,16 +198,17 @@ class OwnerRollback:
     def follow(self) -> None:
         """Reverts the fragments that do not obey, and restores the learner once they all do."""
         node = self.node
-        if node.rollback is None:
+        order = rollback.newest(node)
+        if order is None:
             return
-        if node.rollback is not self._order:
-            self._take(node.rollback)
-        was_going_back = bool(node.going_back)
+        if order is not self._order:
+            self._take(order)
+        was_rolling_back = bool(node.rolling_back)
         for register in node.registers:
             if register.chain and not register.pursuit:
                 self._review(register)
-        if was_going_back and not node.going_back:
-            node.note(f"this node has gone back to the version in the owner's order {node.epoch}")
+        if was_rolling_back and not node.rolling_back:
+            node.note(f"this node has gone back to the version in the owner's order {order.number}")
             for register in node.registers:
                 if register.chain and not register.pursuit:
                     hand_over(node, register)
@@ -216,7 +218,7 @@ class OwnerRollback:
         node = self.node
         self._order = order
         self._stale = {r.index for r in node.registers if r.chain or r.pursuit}
-        node.going_back = set(self._stale)
+        node.rolling_back = set(self._stale)
         node.end.forget_agreement()
         for register in node.registers:
             if register.offer:
@@ -231,11 +233,11 @@ class OwnerRollback:
         is_reverting = register.revert is not None and register.revert.cause is RevertCause.ORDERED
         if p in self._stale or not (is_reverting or _obeys(node, register)):
             self._stale.discard(p)
-            node.going_back.add(p)
+            node.rolling_back.add(p)
             node.note(f"fragment {p} goes back to v{_target(node, p).version}: {GOING_BACK}")
             self._revert(register, Revert(1, GOING_BACK, deadline=None, cause=RevertCause.ORDERED))
         elif not is_reverting:
-            node.going_back.discard(p)
+            node.rolling_back.discard(p)
 
 
 def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
@@ -244,7 +246,7 @@ def first_false(node: QuorumState, records: Sequence[Record]) -> int | None:
     One false merge discredits that member's other recent merges, whose inputs it could withhold.
     """
     newest = _since_order(node, records[-REVERT_DEPTH:])
-    return next((r.version for r in newest if node.proof_against(r.synchronizer)), None)
+    return next((r.version for r in newest if proof_against(node, r.synchronizer)), None)
 
 
 def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
@@ -278,7 +280,7 @@ def sound_part(
         return None
     if not node.faulty or chain is None:
         return records
-    if node.proof_against(node.me) and (is_abandoned or not revert):
+    if proof_against(node, node.me) and (is_abandoned or not revert):
         return records  # A node that is proven faulty follows the others.
     # A revert either looks for another lineage, or undoes as much of ours as it can.
     seeks_another = revert and revert.version > chain.version
@@ -293,7 +295,7 @@ def sound_part(
         judged = [r for r in records[-REVERT_DEPTH:] if chain.digest_at(r.version) != r.digest]
         oldest = max(oldest, chain.version - REVERT_DEPTH)
     for record in _since_order(node, judged):
-        proof = node.proof_against(record.synchronizer)
+        proof = proof_against(node, record.synchronizer)
         if proof and (record.version > oldest or record == proof):
             sound = records[: record.version - records[0].version]
             return sound if sound or record.version == 1 else None
@@ -307,10 +309,10 @@ def ordered_part(
 
     Records of an earlier epoch are cut off after the target, which they must contain.
     """
-    if node.rollback is None:
+    if rollback.newest(node) is None:
         return None if records and records[-1].epoch else records
     target = _target(node, fragment)
-    if records and records[-1].epoch == node.epoch:
+    if records and records[-1].epoch == rollback.epoch(node):
         return None if _passes_by(records, target) else records
     until = tuple(record for record in records if record.version <= target.version)
     return until if until and until[-1].digest == target.digest else None
@@ -347,7 +349,7 @@ def _is_way_back(node: QuorumState, revert: Revert, records: Sequence[Record]) -
 
 def _since_order(node: QuorumState, records: Sequence[Record]) -> Sequence[Record]:
     """Returns the records that were made since the owner's newest rollback."""
-    return [record for record in records if record.epoch == node.epoch]
+    return [record for record in records if record.epoch == rollback.epoch(node)]
 
 
 def _obeys(node: QuorumState, register: QuorumRegister) -> bool:
@@ -355,7 +357,7 @@ def _obeys(node: QuorumState, register: QuorumRegister) -> bool:
     target = _target(node, register.index)
     assert chain
     is_elsewhere = chain.digest_at(target.version) not in (None, target.digest)
-    return node.obeys(register.index, head_of(chain)) and not is_elsewhere
+    return rollback.allows(node, register.index, head_of(chain)) and not is_elsewhere
 
 
 def _passes_by(records: Sequence[Record], target: Target) -> bool:
@@ -364,4 +366,4 @@ def _passes_by(records: Sequence[Record], target: Target) -> bool:
 
 
 def _target(node: QuorumState, fragment: int) -> Target:
-    return targets_of(node.rollback)[fragment]
+    return targets_of(rollback.newest(node))[fragment]

@@ -28,7 +28,7 @@ def pause_allowance(node: QuorumState) -> PauseAllowance | None:
     """Returns the pauses that the rounds can afford now, or None if they can afford none."""
     plan = node.plan
     config = node.config
-    if not (plan and plan.sync_s and node.ready):
+    if not (plan and plan.sync_s and node.is_ready):
         return None
     do_learners_wait = config.blocks or config.rolls_out or node.is_ending or node.lacks_quorum
     if do_learners_wait:
@@ -69,6 +69,6 @@ def _deadlines(node: QuorumState, register: QuorumRegister, plan: RoundPlan) -> 
             yield register.round.deadline
     elif register.offer and not register.offer.report:
         # Unless the quorum needs us, the grace window may have begun as the round opened.
-        is_needed = node.count_members(node.ready_peers) < node.times.quorum
+        is_needed = node.keyring.count_members(node.ready_peers) < node.times.quorum
         wait_s = gather_timeout_s(node) if is_needed else plan.grace_s
         yield register.invited_at + wait_s - node.membership.lag_s

@@ -80,7 +80,7 @@ class SpeedCaps:
         """Returns the heartbeat of each member's fastest key, with the highest speeds capped."""
         node = self.node
         slowest_first = sorted(ready, key=lambda each: _steps_per_s(each[1].step_s))
-        heard = {node.member_of(m.peer): (m, h) for m, h in slowest_first}
+        heard = {node.keyring.member_of(m.peer): (m, h) for m, h in slowest_first}
         if len(heard) < 2:
             return list(heard.values())
 
@@ -116,10 +116,10 @@ class SpeedCaps:
         steps = tokens = 0
         elapsed_s = 0.0
         for parent, record in pairs:
-            is_its_own = member in (record.invite, node.member_of(record.synchronizer))
+            is_its_own = member in (record.invite, node.keyring.member_of(record.synchronizer))
             if is_its_own or parent.synchronizer != record.synchronizer:
                 continue
-            parts = [part for part in record.contributors if node.member_of(part.peer) == member]
+            parts = [p for p in record.contributors if node.keyring.member_of(p.peer) == member]
             if parts and record.made_at_ms > parent.made_at_ms:
                 steps += max(part.steps for part in parts)
                 tokens += max(part.tokens for part in parts)
@@ -199,7 +199,7 @@ class Speeds:
         for before, after in of_one_clock or pairs:
             tokens: defaultdict[str, int] = defaultdict(int)
             for part in after.contributors:
-                tokens[shown.get(part.peer) or node.invite_of(part.peer)] += part.tokens
+                tokens[shown.get(part.peer) or node.keyring.invite_of(part.peer)] += part.tokens
             for invite, num in tokens.items():
                 rates[invite].append(1000 * num / (after.made_at_ms - before.made_at_ms))
         self.tokens_per_s |= {invite: median_high(each) for invite, each in rates.items()}
@@ -252,7 +252,7 @@ class Speeds:
         """Returns how many tokens our next unwitnessed merge may count, or None for no limit."""
         if is_unbounded(node.config.credential):
             return None
-        own = node.invite_of(node.me)
+        own = node.keyring.invite_of(node.me)
         records = chain.records
         first = len(records)
         while first and records[first - 1].invite == own and not records[first - 1].witnesses:

@@ -21,6 +21,7 @@ from p2pdiloco.planning.broadcast import HOP_S, TREE_NODES_MAX, fastest_tree
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import Member
 from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.state_fetcher import may_ask
 from p2pdiloco.protocol.wire import Committed, Descendant, Heartbeat
 from p2pdiloco.strategies.quorum.state import QuorumState
 
@@ -109,12 +110,13 @@ class Announcer:
                 continue
             if heartbeat.heads[fragment].version >= each.record.version:
                 each.unconfirmed.remove(sender)
-                each.has_spread |= node.member_of(sender) != node.member_of(each.spreader)
+                spreader = node.keyring.member_of(each.spreader)
+                each.has_spread |= node.keyring.member_of(sender) != spreader
             elif node.now > each.due_at:
                 each.unconfirmed.remove(sender)
                 node.send(sender, Committed(each.record))
                 if not each.has_spread and heartbeat.ready:
-                    node.failed_spreaders.begin(node.member_of(each.spreader), node.now)
+                    node.failed_spreaders.begin(node.keyring.member_of(each.spreader), node.now)
 
     def _hand_over(self, record: Record, spreader: PeerId) -> None:
         """Asks the spreader to pass our merge on, and starts watching whether it does."""
@@ -179,12 +181,12 @@ def spreader_for(node: QuorumState, uplink: float) -> PeerId | None:
         (member.uplink_mb_s, member.peer)
         for member in alive
         if (member.ready or (member.heartbeat and member.heartbeat.is_owner))
-        and node.cooled_down(member.peer)
-        and node.failed_spreaders.over(node.member_of(member.peer), node.now)
+        and node.is_trusted(member.peer)
+        and node.failed_spreaders.over(node.keyring.member_of(member.peer), node.now)
     ]
     num_copies = len(alive) - 1
     able = [
-        (node.config.is_robust and node.invite_of(peer) == node.config.owner, mb_s, peer)
+        (node.config.is_robust and node.keyring.invite_of(peer) == node.config.owner, mb_s, peer)
         for mb_s, peer in [(node.uplink_mb_s, node.me), *offers]
         if 1e6 * mb_s >= ROOM_PER_COPY * num_copies * uplink
     ]
@@ -201,13 +203,13 @@ def uses_trees(node: QuorumState) -> bool:
 
 def has_failed_lately(node: QuorumState, peer: PeerId) -> bool:
     """Returns whether the peer, or another key of its invite, has failed to pass a merge on."""
-    return not node.failed_spreaders.over(node.member_of(peer), node.now)
+    return not node.failed_spreaders.over(node.keyring.member_of(peer), node.now)
 
 
 def serving_uplink(node: QuorumState, member: Member) -> float:
     """Returns the bytes per second with which a member can pass merges on; 0 if it should not."""
     heartbeat = member.heartbeat
-    if heartbeat is None or heartbeat.is_checking or not node.may_ask(member.peer):
+    if heartbeat is None or heartbeat.is_checking or not may_ask(node, member.peer):
         return 0.0
     if has_failed_lately(node, member.peer):
         return 0.0

@@ -16,7 +16,8 @@ from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import Heard
 from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.state import RETRY_MAX_S, STRIKE_MAX_S, CoreState
+from p2pdiloco.protocol.state import BAN_MAX_S, RETRY_MAX_S, CoreState
+from p2pdiloco.protocol.trust.verdicts import proof_against
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import election
 from p2pdiloco.strategies.quorum.election import Elections
@@ -74,7 +75,7 @@ class QuorumState(CoreState):
     """The members that were asked to pass a merge on to the others, and did not."""
 
     # Kept by the defences against unwitnessed work: `model_check.py` and `token_limits.py`.
-    refused_work: Backoff = field(default_factory=lambda: Backoff(REFUSED_S, STRIKE_MAX_S))
+    refused_work: Backoff = field(default_factory=lambda: Backoff(REFUSED_S, BAN_MAX_S))
     """The invites whose unwitnessed work has failed its check here."""
     speeds: Speeds = field(default_factory=Speeds)
     """Each invite's speed in witnessed merges, which limits the tokens of its unwitnessed work."""
@@ -112,14 +113,14 @@ class QuorumState(CoreState):
         """
         partners = []
         for member, heartbeat in self.membership.ready(self.now - ago_s):
-            invite = self.invite_of(member.peer)
-            if self.cooled_down(member.peer) and self.refused_work.over(PeerId(invite), self.now):
+            invite = self.keyring.invite_of(member.peer)
+            if self.is_trusted(member.peer) and self.refused_work.over(PeerId(invite), self.now):
                 partners.append((invite, heartbeat))
         return partners
 
     def training_invites(self) -> set[str]:
         """Returns the invites of all nodes that can merge now, including ours."""
-        own = [self.invite_of(self.me)] if self.ready else []
+        own = [self.keyring.invite_of(self.me)] if self.is_ready else []
         return {*own, *(invite for invite, _ in self.merge_partners())}
 
     def may_contribute(self, peer: PeerId) -> bool:
@@ -127,7 +128,7 @@ class QuorumState(CoreState):
 
         A peer that is flagged without proof is invited, so that its contribution is screened again.
         """
-        return self.strikes.over(peer, self.now) and not self.proof_against(peer)
+        return self.bans.over(peer, self.now) and not proof_against(self, peer)
 
     def tell_head(self, peer: PeerId, register: QuorumRegister) -> None:
         """Sends our head to a peer that is behind, or on a lighter lineage."""
@@ -138,7 +139,7 @@ class QuorumState(CoreState):
 
     def with_capped_speeds(self, heard: Heard) -> Heard:
         """Caps the speeds once there are several invites, and keeps each member's fastest node."""
-        return self.speed_caps.apply(heard) if self.has_several_invites else heard
+        return self.speed_caps.apply(heard) if self.keyring.has_several_invites else heard
 
     def attempt(self, register: QuorumRegister) -> int:
         """Returns the highest attempt that we have seen at the fragment's next version."""

@@ -6,6 +6,7 @@ Fixed rounds have no plan, and so count no learner as slow.
 """
 
 from p2pdiloco.planning import scaling
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.learning.learner import STILL_MIN_S, STILL_STEPS
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import Record
@@ -37,12 +38,12 @@ class StragglerPolicy:
         node = self.node
         if node.plan is None or node.config.rolls_out:
             return False
-        is_outpaced = node.least_steps * node.step_s > node.plan.slow_step_s
+        is_outpaced = pace.least_steps(node) * node.step_s > node.plan.slow_step_s
         if node.is_ending:  # A step at a rate near zero is not worth the wait.
             has_decayed = last_merge.have_rates_decayed(node) and not last_merge.extra_time_s(node)
             return is_outpaced and has_decayed
         idle_s = node.now - node.learner.stepped_at
-        is_stalled = idle_s > max(STILL_MIN_S, STILL_STEPS * node.update_s)
+        is_stalled = idle_s > max(STILL_MIN_S, STILL_STEPS * pace.update_s(node))
         return is_stalled or bool(node.learner.at_loop_end) or is_outpaced
 
     @property
@@ -61,7 +62,7 @@ class StragglerPolicy:
         node = self.node
         if not node.plan or node.is_ending or node.learner.is_resting:
             return None
-        ends_at = node.learner.stepped_at + node.update_s
+        ends_at = node.learner.stepped_at + pace.update_s(node)
         is_in_time = node.now < ends_at <= node.now + node.plan.lead_steps * node.plan.pace_s
         return ends_at + SNAPSHOT_S if is_in_time else None
 
@@ -84,7 +85,7 @@ class StragglerPolicy:
             return False
         has_missed = register.steps > 0 and register.installed == register.version - 1
         next_round_at = node.now + node.plan.period_s - node.plan.sync_s
-        return has_missed and node.learner.stepped_at + node.update_s > next_round_at
+        return has_missed and node.learner.stepped_at + pace.update_s(node) > next_round_at
 
     def share_to_keep(self, register: FragmentProgress, head: Record) -> float:
         """Returns the share of its work in flight that the learner keeps when it gets `head`.
@@ -94,11 +95,11 @@ class StragglerPolicy:
         """
         node = self.node
         was_offered = register.offered_for == head.version
-        if node.cannot_help or not (was_offered or self._has_few_steps(register)):
+        if node.is_uplink_too_slow or not (was_offered or self._has_few_steps(register)):
             return 0.0
         if register.installed != register.version - 1:
             return 1.0  # All merges that arrive during one update count as one.
-        periods = node.update_s / node.plan.period_s if node.plan else 0.0
+        periods = pace.update_s(node) / node.plan.period_s if node.plan else 0.0
         return self._usual_share(head) * scaling.age_factor(periods)
 
     def _has_few_steps(self, register: FragmentProgress) -> bool:

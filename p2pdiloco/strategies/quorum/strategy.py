@@ -16,7 +16,7 @@ from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.pacing.policies import Moment
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learning import learner
+from p2pdiloco.protocol.learning import learner, pace
 from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.membership import REPORTERS_MAX
 from p2pdiloco.protocol.state import Term
@@ -183,7 +183,8 @@ class QuorumStrategy(Strategy):
                 # The steps that the learner has kept may already open the window.
                 self._update_requests_for_time()
                 register = state.registers[event.fragment]
-                if state.config.fills_links and register.steps >= state.window(register).opens:
+                is_open = register.steps >= pace.window(state, register).opens
+                if state.config.fills_links and is_open:
                     self.announce_due(register)
             case events.ContributionPrepared():
                 self._contribution_prepared(event)
@@ -331,7 +332,7 @@ class QuorumStrategy(Strategy):
         round_id = message.round
         # An invitation is normally for our version + 1, so here one merge is missing.
         is_early = round_id.version == state.registers[round_id.fragment].version + 2
-        if is_early and state.config.fills_links and state.ready:
+        if is_early and state.config.fills_links and state.is_ready:
             self._early_invitations[round_id.fragment] = sender, message
             return
         report = contributor.round_opened(state, sender, message)
@@ -378,7 +379,7 @@ class QuorumStrategy(Strategy):
         for register in state.registers:
             had_asked = register.asks_for_time
             register.asks_for_time = self._asks_for_time(register)
-            is_open = state.local_steps(register) >= state.window(register).opens
+            is_open = register.local_steps >= pace.window(state, register).opens
             if is_open and had_asked != register.asks_for_time:
                 news.append(register)
         # This needs a second loop, because each heartbeat carries the requests of all fragments.
@@ -388,7 +389,7 @@ class QuorumStrategy(Strategy):
     def _asks_for_time(self, register: QuorumRegister) -> bool:
         """Returns whether the pacing policy wants the fragment's next round put off."""
         state = self.state
-        opens, closes = state.window(register)
+        opens, closes = pace.window(state, register)
         if register.installed is None or register.installed != register.version:
             return False
         moment = Moment(
@@ -408,7 +409,7 @@ class QuorumStrategy(Strategy):
 
     def _is_awaited(self, register: QuorumRegister) -> bool:
         """Returns whether the fragment is due here, and no round has asked for it yet."""
-        is_due = self.state.local_steps(register) >= self.state.window(register).opens
+        is_due = register.local_steps >= pace.window(self.state, register).opens
         return is_due and not register.offer
 
     def _should_report(self) -> bool:

@@ -26,6 +26,7 @@ from p2pdiloco.protocol.actions import (
     PullContribution,
 )
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.learning.steering import member_factor_of
 from p2pdiloco.protocol.membership import Heard
 from p2pdiloco.protocol.signed.lineage import COUNTER_LIMIT, Contributor, Record, check_group
@@ -92,7 +93,7 @@ class Synchronizer:
     def poll(self) -> None:
         """Opens the rounds that are due, and advances the open ones. Call it after every event."""
         node = self.node
-        if not node.ready:
+        if not node.is_ready:
             self.explanation = "not taking part at the moment"
             for register in node.registers:
                 self.give_up(register, "this node no longer takes part")
@@ -110,8 +111,8 @@ class Synchronizer:
         node = self.node
         timeout_s = self.timing.stall_timeout_s()
         others = node.membership.ready(node.now, TIMEOUT_SAMPLE_MAX)
-        may_merge = node.ready and (node.is_ending or not node.lacks_quorum)
-        if node.ready:
+        may_merge = node.is_ready and (node.is_ending or not node.lacks_quorum)
+        if node.is_ready:
             for register in node.registers:
                 is_due = may_merge and is_round_due(node, register, others)
                 self._check_timeout(register, is_due, timeout_s)
@@ -137,7 +138,7 @@ class Synchronizer:
         silent, term, attempt = node.elections.next_term(register)
         register.fence = max(register.fence, (term, attempt + 1))
         if silent and silent != node.me:
-            node.elections.timed_out.begin(node.member_of(silent), node.now)
+            node.elections.timed_out.begin(node.keyring.member_of(silent), node.now)
         if silent:
             node.note(f"{why}; {short_id(silent)} is passed over in term {term}")
 
@@ -232,7 +233,7 @@ class Synchronizer:
         asking = 0
         for register in free:
             learners = learners_progress(node, register, others)
-            if any(each.steps >= node.window(register).opens for each in learners):
+            if any(each.steps >= pace.window(node, register).opens for each in learners):
                 asking += sum(each.asks_for_time for each in learners)
         if asking:
             return f"busy machines put rounds off (requests: {asking})"
@@ -250,12 +251,12 @@ class Synchronizer:
         # The last merge needs only one member. A two-stage round counts its members after the
         # downloads, in `_members_needed`.
         quorum = 1 if groups or node.is_ending else node.times.quorum
-        num = node.count_members(invited)
+        num = node.keyring.count_members(invited)
         if num < quorum:
             self.explanation = f"quorum {quorum} needed, {num} could contribute"
             return
         needs_two_invites = not groups and needs_witness(node, register)
-        invites = {peer: node.invite_of(peer) for peer in invited} if needs_two_invites else {}
+        invites = {p: node.keyring.invite_of(p) for p in invited} if needs_two_invites else {}
         # `invites` is empty unless the merge must be signed by members of two invites.
         if len(set(invites.values())) == 1:
             self.explanation = "waiting for a second member"
@@ -277,7 +278,7 @@ class Synchronizer:
             is_final=node.is_ending,
             is_dense=is_dense,
             invites=invites,
-            count_members=node.count_members,
+            count_members=node.keyring.count_members,
         )
         self.invite(register, round_)
 
@@ -322,7 +323,7 @@ class Synchronizer:
         mine = [node.me] if node.learner_alive and register.installed is not None else []
         places = node.config.contributors_max - len(mine)
         if len(others) > places:
-            others = election.draw_places(others, places, node.member_of, node.rng)
+            others = election.draw_places(others, places, node.keyring.member_of, node.rng)
         return [*mine, *sorted(others)]
 
     # ---------------------------------------------------------------- gathering
@@ -427,7 +428,8 @@ class Synchronizer:
                 self.node.refuse(reason, event.peer)
                 round_.pull_failed(event.peer, reason)
             else:
-                invite = self.node.invite_of(event.peer) if self.node.config.is_robust else ""
+                is_robust = self.node.config.is_robust
+                invite = self.node.keyring.invite_of(event.peer) if is_robust else ""
                 rate = 1.0 if round_.groups else member_factor_of(self.node, event.peer)
                 round_.pull_done(event.peer, Pulled(event.tokens, event.steps, invite, rate))
 
@@ -488,7 +490,7 @@ class Synchronizer:
         """
         node = self.node
         since = register.due_since
-        if since is not None and node.now > since + node.times.inner_steps * node.pace_s():
+        if since is not None and node.now > since + pace.period_s(node):
             return 1 if round_.is_final else node.times.quorum
         invited = sum(1 + len(members) for members in round_.groups.values())
         return max(node.times.quorum, invited // 2)

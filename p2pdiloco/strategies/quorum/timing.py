@@ -8,6 +8,7 @@ from statistics import median_low
 
 from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum import last_merge
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, PULL_MIN_S, Round
@@ -53,7 +54,7 @@ class FixedTiming:
         A round waits for the links three times: for the reports, for the downloads, and for its
         merge to spread.
         """
-        period_s = self.node.times.inner_steps * self.node.pace_s()
+        period_s = pace.period_s(self.node)
         return max(IMPATIENT_MIN_S, 2 * period_s) + 3 * self.node.membership.lag_s
 
     def is_in_round(self, register: QuorumRegister) -> bool:
@@ -63,7 +64,8 @@ class FixedTiming:
     def launch_spacing(self, num_owned: int) -> tuple[float, float]:
         """Returns when a round was last opened, and the shortest time until the next may open."""
         node = self.node
-        return self.launched_at, schedule.launch_floor_s(node.times, node.pace_s(), num_owned)
+        floor_s = schedule.launch_floor_s(node.times, pace.nominal_step_s(node), num_owned)
+        return self.launched_at, floor_s
 
     def has_two_stages(self) -> bool:
         """Returns whether the swarm is so large that its rounds need aggregators."""
@@ -83,7 +85,7 @@ class FixedTiming:
         """Returns the end of the grace window of a round that has just reached its quorum."""
         node = self.node
         sync_s = node.clocks.sync_s.value
-        step_s = node.swarm_step_s()
+        step_s = pace.swarm_step_s(node)
         return node.now + schedule.grace_s(node.config.times, step_s, quorum_s, sync_s)
 
     def pull_s(self, round_: Round) -> float:
@@ -117,7 +119,7 @@ class AdaptiveTiming(FixedTiming):
             return launched_at, 0.0
         share = schedule.FLOOR_SHARE_FULL if node.config.fills_links else schedule.FLOOR_SHARE
         floor_s = schedule.launch_floor_s(
-            node.times, node.pace_s(), node.times.num_fragments, share
+            node.times, pace.nominal_step_s(node), node.times.num_fragments, share
         )
         return launched_at, floor_s
 
@@ -130,7 +132,7 @@ class AdaptiveTiming(FixedTiming):
 
     def has_two_stages(self) -> bool:
         node = self.node
-        num_others = node.count_members(node.ready_peers)
+        num_others = node.keyring.count_members(node.ready_peers)
         return not node.times.slack_steps and num_others >= node.config.contributors_max
 
     def invitees(self) -> Sequence[PeerId]:
@@ -165,7 +167,7 @@ def timing_of(node: QuorumState) -> FixedTiming:
 
 def gather_timeout_s(node: QuorumState) -> float:
     """Returns how long a round waits for its quorum."""
-    overlap_s = node.times.overlap_steps * node.pace_s()
+    overlap_s = node.times.overlap_steps * pace.nominal_step_s(node)
     return max(GATHER_MIN_S, 4 * overlap_s) + node.membership.lag_s
 
 
@@ -185,9 +187,9 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     """
     if not node.config.is_robust or node.is_ending:
         return False
-    if (node.standstill.is_stalled or not node.learner_alive) and not node.local_steps(register):
+    if (node.stall.is_stalled or not node.learner_alive) and not register.local_steps:
         return False
-    own = node.invite_of(node.me)
+    own = node.keyring.invite_of(node.me)
     others = [h for invite, h in node.merge_partners(OUTAGE_S) if invite != own] or _joining(node)
     if not others:
         return False
@@ -209,7 +211,7 @@ def _joining(node: QuorumState) -> list[Heartbeat]:
     """Returns the members that are not ready yet, and would have to check an unwitnessed merge."""
     if any(r.chain and r.chain.head and not r.chain.head.witnesses for r in node.registers):
         return []
-    own = node.invite_of(node.me)
+    own = node.keyring.invite_of(node.me)
     heard = node.membership.recent_heartbeats(node.now)
-    others = (h for m, h in heard if h.has_learner and node.invite_of(m.peer) != own)
+    others = (h for m, h in heard if h.has_learner and node.keyring.invite_of(m.peer) != own)
     return [h for h in others if not (h.ready or h.is_checking)]

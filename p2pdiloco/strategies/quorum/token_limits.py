@@ -72,7 +72,7 @@ def review_deferrals(node: QuorumState) -> None:
     """Drops obsolete deferrals, and marks those whose round is due. Call it once per heartbeat."""
     for fragment, deferral in list(node.deferrals.items()):
         register = node.registers[fragment]
-        own = node.invite_of(node.me)
+        own = node.keyring.invite_of(node.me)
         if deferral.parent != node.heads[fragment].digest or not _may_wait(node, register):
             del node.deferrals[fragment]
             continue
@@ -154,7 +154,7 @@ def _may_wait(node: QuorumState, register: QuorumRegister) -> bool:
     config = node.config
     can_rest = config.has_held_out and not (config.rolls_out or node.learner.batches_tag)
     is_bounded = config.is_robust and node.end_tokens is not None and not node.is_ending
-    return can_rest and is_bounded and node.local_steps(register) > 0
+    return can_rest and is_bounded and register.local_steps > 0
 
 
 def _is_within_limit(node: QuorumState, register: QuorumRegister, tokens: int) -> bool:

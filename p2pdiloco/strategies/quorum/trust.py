@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol import rollback
 from p2pdiloco.protocol.actions import ScreenContributions
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.events import RoundMerged
@@ -79,7 +80,7 @@ class RobustTrust(OpenTrust):
         chain = self.node.registers[fragment].chain
         if not (chain and chain.digest == parent):
             return parent
-        return witnesses.subject_after(chain, fragment, self.node.epoch, leader)
+        return witnesses.subject_after(chain, fragment, rollback.epoch(self.node), leader)
 
     def signed(self, report: ContributionReady, subject: str, digest: str) -> ContributionReady:
         part = Contributor(self.node.me, report.tokens, report.steps)
@@ -115,9 +116,9 @@ class RobustTrust(OpenTrust):
             if part.peer != node.me and not merge_limits.has_possible_tokens(part, self.config):
                 node.evidence.add(Finding(part.peer, "inflated", SUSPECT_AT))
         faults = dict(node.evidence.suspicions)
-        members = {part.peer: node.member_of(part.peer) for part in parts}
+        members = {part.peer: node.keyring.member_of(part.peer) for part in parts}
         reasons = {peer: DESCRIPTIONS[faults[m]] for peer, m in members.items() if m in faults}
-        if 2 * node.count_members(reasons) > node.count_members(members):
+        if 2 * node.keyring.count_members(reasons) > node.keyring.count_members(members):
             reasons = {}  # A node that suspects most members is more likely to be wrong itself.
         reasons |= {peer: accusation.reason for peer, accusation in node.faulty.items()}
         for peer in members:
@@ -132,20 +133,23 @@ class RobustTrust(OpenTrust):
     def completed(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
         node = self.node
         record = self._bounded(record, chain, round_, merged)
-        invites = {node.invite_of(part.peer) for part in record.contributors}
+        invites = {node.keyring.invite_of(part.peer) for part in record.contributors}
         if len(invites) == 1:
             record = self._of_one_member(record, chain, round_, *invites)
+        epoch = rollback.epoch(node)
         record = replace(
             record,
-            epoch=node.epoch,
-            credentials=witnesses.credentials_to_show(node.me, record.signers, node.credential_of),
-            tokens_attested=witnesses.tokens_attested_after(chain.head, node.epoch),
+            epoch=epoch,
+            credentials=witnesses.credentials_to_show(
+                node.me, record.signers, node.keyring.credential_of
+            ),
+            tokens_attested=witnesses.tokens_attested_after(chain.head, epoch),
             made_at_ms=max(0, round(1000 * (node.now + node.clock_offset_s))),
         )
-        missed = witnesses.voucher_after(node.registers[record.fragment].successor, node.epoch)
+        missed = witnesses.voucher_after(node.registers[record.fragment].successor, epoch)
         if witnesses.is_of_sibling(missed, record):
             return replace(record, voucher=missed)
-        voucher = None if record.witnesses else witnesses.voucher_after(chain.head, node.epoch)
+        voucher = None if record.witnesses else witnesses.voucher_after(chain.head, epoch)
         return replace(record, voucher=voucher)
 
     def _bounded(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
@@ -175,7 +179,7 @@ class RobustTrust(OpenTrust):
         witness = _bystander(node, round_, invite)
         if witness:
             return replace(record, bystander=witness)
-        if invite != node.invite_of(node.me) and node.me not in node.faulty:
+        if invite != node.keyring.invite_of(node.me) and node.me not in node.faulty:
             subject = self.subject(record.fragment, record.parent, node.me)
             ours = witnesses.attest_as_bystander(node.signer, self.config, subject)
             return replace(record, bystander=witnesses.bystander(node.me, ours))
@@ -203,14 +207,15 @@ def trust_of(node: CoreState, speeds: Speeds) -> OpenTrust:
 
 def is_unwitnessed(node: CoreState, round_: Round) -> bool:
     """Returns whether only our own invite has signed a round, whose merge would be unwitnessed."""
-    own = node.invite_of(node.me)
-    return set(map(node.invite_of, round_.pulled)) == {own} and not _bystander(node, round_, own)
+    own = node.keyring.invite_of(node.me)
+    invites = set(map(node.keyring.invite_of, round_.pulled))
+    return invites == {own} and not _bystander(node, round_, own)
 
 
 def _bystander(node: CoreState, round_: Round, invite: str) -> Contributor | None:
     """Returns a bystander of the round that is not flagged and not of `invite`, if any."""
     for peer, attestation in sorted(round_.bystanders.items()):
-        if node.invite_of(peer) != invite and peer not in node.faulty:
+        if node.keyring.invite_of(peer) != invite and peer not in node.faulty:
             return witnesses.bystander(peer, attestation)
     return None
 

@@ -8,14 +8,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
+from p2pdiloco.protocol import rollback
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import targets_of
-from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState
+from p2pdiloco.protocol.state import BAN_MAX_S, CoreState
 from p2pdiloco.protocol.trust.merge_limits import subject_of
+from p2pdiloco.protocol.trust.verdicts import proof_against
 from p2pdiloco.protocol.trust.witnesses import has_witnessed
 from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
@@ -55,7 +57,7 @@ class Rivals:
         self.on_trial: PeerId | None = None
         self.contested: list[QuorumRegister] = []
         """The fragments in which the rival on trial has a lineage of its own."""
-        self._tried = Backoff(REFUSED_S, STRIKE_MAX_S)
+        self._tried = Backoff(REFUSED_S, BAN_MAX_S)
         self._given_up: dict[int, Head] = {}
         """For each fragment, the head of our unwitnessed work that has given way to a rival's."""
 
@@ -64,8 +66,8 @@ class Rivals:
         node = self._node
         if not (node.config.has_held_out and heartbeat.refuses_work) or heartbeat.is_checking:
             return False
-        invite = PeerId(node.invite_of(sender))
-        if node.is_ending or not node.ready or not self._tried.over(invite, node.now):
+        invite = PeerId(node.keyring.invite_of(sender))
+        if node.is_ending or not node.is_ready or not self._tried.over(invite, node.now):
             return False
         heads = zip(node.registers, heartbeat.heads, strict=True)
         self.contested = [r for r, head in heads if is_rival(node, r, head)]
@@ -162,8 +164,8 @@ def for_newcomer(node: QuorumState, page: RecordsFetched) -> Sequence[Record]:
     if maker == node.config.owner:
         return records
     heard = node.membership.recent_heartbeats(node.now)
-    heads = {m.peer: h.heads[p] for m, h in heard if node.invite_of(m.peer) != maker}
-    held = {head.digest for head in heads.values() if head.version >= 0 and node.obeys(p, head)}
+    heads = {m.peer: h.heads[p] for m, h in heard if node.keyring.invite_of(m.peer) != maker}
+    held = {h.digest for h in heads.values() if h.version >= 0 and rollback.allows(node, p, h)}
     if not held and node.now > node.started_at + LISTEN_S:
         return records
     sound = (r for r in records if r.digest in held or _is_trusted(node, r, records))
@@ -185,7 +187,7 @@ def is_rival(node: QuorumState, register: QuorumRegister, head: Head) -> bool:
 
 def is_our_work(node: QuorumState, record: Record) -> bool:
     """Returns whether the record is an unwitnessed merge by our own invite."""
-    return not record.witnesses and record.invite == node.invite_of(node.me)
+    return not record.witnesses and record.invite == node.keyring.invite_of(node.me)
 
 
 def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[SnapshotInfo]:
@@ -195,11 +197,11 @@ def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[Snap
     unproven, if the donor has made that merge and we do not hold it. A node that is itself proven
     faulty takes any snapshot, because it can never vouch for what it follows.
     """
-    if node.proof_against(node.me):
+    if proof_against(node, node.me):
         return page.snapshots
     last = next((record for record in reversed(page.records) if record.witnesses), None)
-    donor = node.invite_of(page.peer)
-    if last is None or donor != last.invite or donor == node.invite_of(node.me):
+    donor = node.keyring.invite_of(page.peer)
+    if last is None or donor != last.invite or donor == node.keyring.invite_of(node.me):
         return page.snapshots
     if _is_target(node, last) or _is_checked(node, last) or last.digest in node.trial.unchecked:
         return page.snapshots
@@ -221,17 +223,17 @@ def remember_unchecked(node: CoreState, head: Record, num_merges_before: int) ->
         return
     member = node.membership.members.get(head.synchronizer)
     name = name_and_id(head.synchronizer, member.name if member else "")
-    work = UncheckedWork(head.synchronizer, name, num_merges_before, node.epoch)
+    work = UncheckedWork(head.synchronizer, name, num_merges_before, rollback.epoch(node))
     node.trial.kept_unchecked.setdefault(head.invite, work)
 
 
 def review_unchecked(node: CoreState) -> None:
     """Forgets the unchecked work that a rollback has undone."""
     kept = node.trial.kept_unchecked
-    if not (kept and node.has_whole_model):
+    if not (kept and node.has_intact_model):
         return
     for invite, work in list(kept.items()):
-        if work.epoch != node.epoch and num_merges(node) <= work.num_merges_before:
+        if work.epoch != rollback.epoch(node) and num_merges(node) <= work.num_merges_before:
             del kept[invite]
 
 
@@ -247,7 +249,7 @@ def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) ->
         is_witnessed = _is_checked(node, record) or any(
             has_witnessed(node.signer, node.config, subject_of(record), part) for part in ours
         )
-    is_own = record.invite == node.invite_of(node.me)
+    is_own = record.invite == node.keyring.invite_of(node.me)
     return is_witnessed or is_own or _is_target(node, record)
 
 
@@ -261,7 +263,7 @@ def _has_lapsed_witness(node: QuorumState, record: Record) -> bool:
     now_s = node.now + node.clock_offset_s
     for each in shown:
         is_revoked = node.orders.revocation_of(each.peer, each.invite)
-        is_known = node.invite_of(each.peer) == each.invite
+        is_known = node.keyring.invite_of(each.peer) == each.invite
         if is_revoked or (each.grant.expires_at < now_s and not is_known):
             return True
     return False
@@ -269,7 +271,7 @@ def _has_lapsed_witness(node: QuorumState, record: Record) -> bool:
 
 def _is_target(node: QuorumState, record: Record) -> bool:
     """Returns whether the owner's rollback names the record, and so vouches for it."""
-    return (record.version, record.digest) in targets_of(node.rollback)
+    return (record.version, record.digest) in targets_of(rollback.newest(node))
 
 
 def _is_checked(node: QuorumState, record: Record) -> bool:

@@ -22,10 +22,11 @@ from protocol_builders import (
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
-from p2pdiloco.protocol.ending import ABSENT_S, ALONE_S, MISSING_S, STRAGGLERS_S
+from p2pdiloco.protocol.ending import ABSENT_S, ALONE_S, MISSING_S, STRAGGLERS_S, is_confirmed
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Amendment, Finish, Revocation
 from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.state_fetcher import may_follow
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.protocol.wire import Left, Seal
 
@@ -51,7 +52,7 @@ def finishes_after_s(script: Script, **heartbeats: dict[str, Any]) -> float:
 def test_a_node_finishes_soon_after_all_agree_and_remembers_that() -> None:
     script = ending(B, C)
     assert finishes_after_s(script, bert=DONE, cleo=DONE) < 8
-    assert script.node.ending.is_confirmed and "confirmed" in script.node.save()
+    assert is_confirmed(script.node.state) and "confirmed" in script.node.save()
 
 
 def test_a_member_that_is_still_auditing_is_waited_for_but_not_for_ever() -> None:
@@ -100,7 +101,7 @@ def test_a_sealed_model_is_followed_although_the_owners_learner_is_flagged() -> 
     state = script.node.state
     script.beat(BOOT, is_sealed=True, **DONE)
     state.faulty[BOOT] = Accusation("its contributions are noise")
-    assert state.may_follow(BOOT) and not state.may_follow(B)
+    assert may_follow(state, BOOT) and not may_follow(state, B)
 
 
 def test_the_learner_pauses_at_the_end_and_resumes_when_it_moves() -> None:
@@ -148,11 +149,11 @@ def test_an_owner_who_was_away_waits_until_a_friend_confirms(absence: str, is_at
     if absence == "restart":
         restart(script)
     script.now += 10 * MISSING_S * (absence == "clock jump")
-    assert not ends_within(script, 900) and not script.node.state.is_confirmed
+    assert not ends_within(script, 900) and not is_confirmed(script.node.state)
     assert script.node.ending.awaited == [C]
     assert "cleo" in script.notes[-1] and "p2pdiloco finish" in script.notes[-1]
     assert not ends_within(script, 30, is_ending=True), "she gets time to compare"
-    assert ends_within(script, 8, **DONE) and script.node.state.is_confirmed
+    assert ends_within(script, 8, **DONE) and is_confirmed(script.node.state)
 
 
 @pytest.mark.parametrize("is_ordered", [exhaustive(False), True])
@@ -177,7 +178,7 @@ def test_an_owner_who_misses_nobody_ends_at_once_and_claims_no_confirmation(frie
         script.do(events.OrdersFound(tuple(issue(END, Revocation((C,))))))
     for _ in range(2):
         assert ends_within(script, 8) and script.node.state.end.sealed_by
-        assert not script.node.state.is_confirmed
+        assert not is_confirmed(script.node.state)
         restart(script)
 
 
@@ -194,19 +195,19 @@ def test_only_the_owners_node_waits_for_missing_partners() -> None:
     assert script.node.ending.missing == [C] and not script.node.ending.is_final
 
 
-@pytest.mark.parametrize("is_confirmed", [False, True])
-def test_a_confirmed_model_gives_way_only_to_a_lineage_at_the_end(is_confirmed: bool) -> None:
+@pytest.mark.parametrize("was_confirmed", [False, True])
+def test_a_confirmed_model_gives_way_only_to_a_lineage_at_the_end(was_confirmed: bool) -> None:
     script = training(B, version=1)
     state = script.node.state
     script.do(events.OrdersFound(tuple(issue(END))))
-    agreeing = {"bert": DONE | {"heads": state.heads}} if is_confirmed else {}
+    agreeing = {"bert": DONE | {"heads": state.heads}} if was_confirmed else {}
     finishes_after_s(script, **agreeing)
     short = tuple(head._replace(tokens_total=END.end_tokens - 1) for head in state.heads)
     script.beat(C, is_ending=True, heads=short)
-    assert state.may_follow(C) != is_confirmed
+    assert may_follow(state, C) != was_confirmed
     script.wait(1.0)
     script.beat(C, heads=state.heads)
-    assert state.may_follow(C)
+    assert may_follow(state, C)
 
 
 def test_the_architecture_shows_every_transition() -> None:

@@ -35,7 +35,7 @@ def test_a_false_order_is_refused_and_the_true_ones_before_it_are_kept() -> None
     script, [true] = training(B), issue(Amendment(0.1))
     done = script.hear(B, Ordered((true, replace(true, body=Finish()))))
     state = script.node.state
-    assert actions.SaveOrders() in done and not state.is_ending and not state.cooled_down(B)
+    assert actions.SaveOrders() in done and not state.is_ending and not state.is_trusted(B)
 
 
 def test_a_revoked_member_is_dropped_and_does_not_come_back() -> None:

@@ -130,7 +130,7 @@ def test_a_late_member_is_waited_for_and_its_data_lengthens_the_run() -> None:
         "`p2pdiloco start` continues without them."
     )
     assert "for 1 invited member" in anna.node.state.wait.reason
-    assert not anna.node.state.standstill.is_stalled
+    assert not anna.node.state.stall.is_stalled
     friends.start(carl)
     friends.finish()
     head_start = 2 * TOKENS
@@ -364,7 +364,7 @@ def test_nobody_waits_for_a_member_whose_uplink_is_too_slow(
     friends = Friends()
     carl = friends.members[2]
     monkeypatch.setattr(planner, "_review_uplink", lambda *_: None)
-    carl.node.state.cannot_help = True
+    carl.node.state.is_uplink_too_slow = True
     assert not friends.rests()
     assert [each.invite for each in friends.observer.node.attendance.left_behind] == [carl.invite]
 
@@ -375,7 +375,7 @@ def test_a_slow_uplink_does_not_end_the_wait_that_all_keys_share(
     friends = Friends(is_robust=False)
     _, bert, carl = friends.members
     monkeypatch.setattr(planner, "_review_uplink", lambda *_: None)
-    carl.node.state.cannot_help = True
+    carl.node.state.is_uplink_too_slow = True
     friends.world.leave(bert)
     assert friends.rests()
 

@@ -37,7 +37,7 @@ def test_nobody_steps_or_times_out_until_the_last_is_ready_and_then_all_begin(ki
     world, members = waiting(kind)
     assert steps_after(0, world, members) == [0, 0, 0, 0]
     for state in (machine.node.state for machine in world.up):
-        assert not (state.standstill.is_stalled or state.faulty or state.rounds or state.refusals)
+        assert not (state.stall.is_stalled or state.faulty or state.rounds or state.refusals)
         assert not any(register.fence > (0, 0) for register in state.registers)
     world.start(members[2])
     while not members[2].learner.steps_total:
@@ -45,7 +45,7 @@ def test_nobody_steps_or_times_out_until_the_last_is_ready_and_then_all_begin(ki
     assert all(0 < steps <= 4 for steps in steps_after(1, world, members[:3]))
     world.run(world.now + 40)
     for machine in members[:3]:
-        assert machine.node.tokens.merged > 0 and not machine.node.state.awaited
+        assert machine.node.tokens.merged > 0 and not machine.node.state.why_not_started
 
 
 def test_nobody_waits_for_a_learner_that_is_evaluating() -> None:
@@ -60,19 +60,19 @@ def test_everybody_is_told_who_is_awaited() -> None:
     first, said = observer(world), "Waiting to start: 2 of 3 members are ready; "
     world.handle(first, events.InvitesListed({carl.name: "carl"}, ("carl", "dora")))
     world.run(world.now + 2)
-    assert anna.node.state.awaited == f"{said}1 has not joined yet."
-    assert first.node.state.awaited == (
+    assert anna.node.state.why_not_started == f"{said}1 has not joined yet."
+    assert first.node.state.why_not_started == (
         f"{said}1 has not joined yet; nobody has used the invites of carl and dora. "
         "`p2pdiloco start` starts without them."
     )
     world.start(carl)
     carl.learner.stalled += 1
     world.run(world.now + 20)
-    assert first.node.state.awaited.startswith(f"{said}carl is still loading. ")
-    assert not carl.node.state.awaited
+    assert first.node.state.why_not_started.startswith(f"{said}carl is still loading. ")
+    assert not carl.node.state.why_not_started
     world.leave(bert)
     world.run(world.now + 2)
-    assert anna.node.state.awaited == (
+    assert anna.node.state.why_not_started == (
         f"Waiting to start: 1 of 3 members is ready; {carl.name} is still loading; "
         f"{bert.name} is offline."
     )
@@ -131,4 +131,4 @@ def test_the_owner_is_told_of_a_member_that_has_sent_no_heartbeat() -> None:
     stages[first.name] = "ready to start"  # The owner does not wait for herself.
     world.handle(first, events.InvitesListed({carl.name: "carl"}, (), stages))
     world.run(world.now + 2)
-    assert "2 of 3 members are ready; carl is preparing data. " in first.node.state.awaited
+    assert "2 of 3 members are ready; carl is preparing data. " in first.node.state.why_not_started

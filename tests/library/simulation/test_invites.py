@@ -89,7 +89,7 @@ def test_false_claims_of_many_keys_win_no_turns_and_leave_the_period() -> None:
         assert state.plan.rate_factor == pytest.approx(usual.plan.rate_factor, rel=0.25)
 
     turns = Counter(
-        state.invite_of(state.elections.drawing(0, term, 0).first) for term in range(1000)
+        state.keyring.invite_of(state.elections.drawing(0, term, 0).first) for term in range(1000)
     )
     assert max(turns.values()) < 370
 

@@ -105,8 +105,8 @@ def test_a_newcomer_takes_the_work_that_the_owner_has_trained_alone_at_once() ->
     world.run(20.0)
     world.start(friend)
     world.run(25.0)
-    assert friend.node.state.ready and min(versions(friend)) > 0
-    assert owner.node.state.has_several_invites and friend.node.state.has_several_invites
+    assert friend.node.state.is_ready and min(versions(friend)) > 0
+    assert all(each.node.state.keyring.has_several_invites for each in (owner, friend))
 
 
 @pytest.mark.parametrize("step_s", [0.3, 20.0])

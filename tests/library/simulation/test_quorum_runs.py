@@ -554,7 +554,7 @@ def test_an_invalid_sender_is_penalized_and_harms_nobody() -> None:
     world = world_of(5, num_fragments=2)
     world.run(until=inflict(world, [(10.0, InvalidSender(name(3), 20.0))]))
     honest = [m for m in world.up if m.name != name(3)]
-    assert any(m.node and m.node.state.strikes.count(name(3)) for m in honest)
+    assert any(m.node and m.node.state.bans.count(name(3)) for m in honest)
     finish(world)
 
 

@@ -170,7 +170,7 @@ def test_a_learner_rests_below_the_quorum_and_goes_on_when_the_end_is_moved() ->
     world, (anna, bert) = short_run([0.05] * 2, 64, quorum=2)
     world.start(anna)
     world.run(150)
-    assert anna.learner.steps_total == 65 and not anna.node.state.standstill.is_stalled
+    assert anna.learner.steps_total == 65 and not anna.node.state.stall.is_stalled
     world.owner.issue(Amendment(end_tokens=128 * STEP_TOKENS))
     world.run(170)
     assert anna.learner.steps_total == 129

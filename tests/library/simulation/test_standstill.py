@@ -4,6 +4,7 @@ import pytest
 from cases import exhaustive_but
 from simulated_swarms import SWARMS
 
+from p2pdiloco.protocol.ending import is_confirmed
 from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.world import World
@@ -40,7 +41,7 @@ def test_the_other_goes_on_as_if_alone_until_the_next_step(kind: str) -> None:
     steps, rounds = progress_in(60, world, busy)
     steps_alone, rounds_alone = progress_in(60, alone, left)
     assert steps >= 0.9 * steps_alone and rounds >= 0.8 * rounds_alone > 0
-    assert idle.node.state.standstill.is_stalled and not idle.node.state.tokens_per_s
+    assert idle.node.state.stall.is_stalled and not idle.node.state.tokens_per_s
     idle.learner.stalled -= 1
     world.training.go_on(idle)
     world.run(145)
@@ -57,14 +58,14 @@ def test_the_run_ends_without_it(kind: str) -> None:
     world.owner.issue(Finish())
     node = busy.node
     world.run(140)
-    assert node.ending.is_finished and node.state.is_confirmed
+    assert node.ending.is_finished and is_confirmed(node.state)
 
 
 @pytest.mark.parametrize("kind", ["scaled", "fixed"])
 def test_a_learner_that_evaluates_at_the_end_is_waited_for(kind: str) -> None:
     world, idle, _ = with_idle_learner(kind)
     world.run(55)
-    assert idle.node.state.standstill.is_stalled
+    assert idle.node.state.stall.is_stalled
     world.owner.issue(Finish())
     world.run(62)
-    assert idle.node.state.step_s and not idle.node.state.standstill.is_stalled
+    assert idle.node.state.step_s and not idle.node.state.stall.is_stalled

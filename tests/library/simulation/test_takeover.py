@@ -126,7 +126,7 @@ def test_a_check_without_a_learner_ends_once_others_have_witnessed_the_work(
     assert idle.disk.fallback
     world.start(other)
     world.run(until=130.0)
-    assert not idle.disk.fallback and world.node(idle.name).state.ready
+    assert not idle.disk.fallback and world.node(idle.name).state.is_ready
 
 
 @pytest.mark.exhaustive
@@ -278,7 +278,7 @@ def test_a_newcomer_takes_no_unwitnessed_work_that_the_bootstrap_peer_has_refuse
     world.run(until=80.0)
     world.start(newcomer)
     world.run(until=140.0)
-    assert world.node(newcomer.name).state.ready and not is_ruined(world, newcomer)
+    assert world.node(newcomer.name).state.is_ready and not is_ruined(world, newcomer)
     assert not any(world.model_checks.is_ruined(r) for r in world.records.values() if r.witnesses)
 
 

@@ -8,6 +8,7 @@ from machines import NEVER_S, finished, start
 from tiny_run import Swarm, new_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
+from p2pdiloco.protocol.ending import is_confirmed
 
 
 @pytest.mark.parametrize(
@@ -33,7 +34,7 @@ def test_the_owner_and_a_friend_end_with_one_model(
         await swarm.kill("own")
         await finished(swarm, *friends)
         theirs = swarm.digests("anna")
-        assert swarm.nodes["anna"].node.state.is_confirmed == (len(friends) > 1)
+        assert is_confirmed(swarm.nodes["anna"].node.state) == (len(friends) > 1)
         await swarm.kill(*friends)
         start(swarm, "own")
         if not is_served:

@@ -11,6 +11,7 @@ import pytest
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP, distance, drifting_swarm, member
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.planning.link_budget import DENSE
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import AdapterSpec, EndSpec, ModelSpec, RunSpec
 
@@ -128,7 +129,7 @@ def test_a_false_claim_of_a_large_batch_is_bounded(tmp_path: Path, inner, believ
         await swarm.train(5)
         state = swarm.shells["m0"].node.state
         [(_, heartbeat)] = state.membership.ready(state.now)
-        return state.pace_least_steps([replace(heartbeat, step_s=1e-9, least_steps=10**9)])
+        return pace.fastest_least_steps(state, [replace(heartbeat, step_s=1e-9, least_steps=10**9)])
 
     assert swarm.play(scenario) == believed
 

@@ -54,7 +54,7 @@ class ScriptedCore(Node):
     def handle(self, event: events.Event, now: float) -> list[actions.Action]:
         self.state.now = now
         if event == events.LeaveAsked():
-            self.state.gone = True
+            self.state.has_left = True
         elif not isinstance(event, events.Woke | events.ClockRead):
             self.told.put_nowait(event)
         wanted, self.wanted = self.wanted, []
@@ -62,7 +62,7 @@ class ScriptedCore(Node):
 
     @property
     def deadline(self) -> float | None:
-        return None if self.state.gone else self.state.now + 60
+        return None if self.state.has_left else self.state.now + 60
 
 
 class Bench:

@@ -12,6 +12,7 @@ from tiny_run import TIMES, A, B, Swarm, fixed_run, play_swarm
 from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.pacing.policies import Pressure
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.learning import pace
 from tests.daemon.training.reporting.test_status import report_of
 
 H, SLACK = TIMES.inner_steps, 4
@@ -98,7 +99,7 @@ def test_a_busy_machine_gets_its_time_whoever_is_the_synchronizer(
         state, offsets = busy.node.state, set[int]()
         for _ in range(60):
             await swarm.train(1)
-            offsets.update(map(state.offset, state.registers))
+            offsets.update(pace.offset(state, register) for register in state.registers)
         assert offsets == {SLACK}
 
     play_swarm(tmp_path, scenario, PACED)

@@ -121,7 +121,8 @@ def test_a_member_that_cannot_help_costs_nothing_and_gets_the_model(tmp_path: Pa
         await swarm.train(HELPLESS_S + 10)
         num_steps = capped.learner.trainer.num_steps
         await swarm.train(30)
-        assert capped.node.state.cannot_help and capped.learner.trainer.num_steps == num_steps
+        assert capped.node.state.is_uplink_too_slow
+        assert capped.learner.trainer.num_steps == num_steps
         shown = report_of(capped).status()
         assert shown.findings[0].cause is Cause.SLOW_UPLINK
         assert shown.learner.state is LearnerState.PAUSED
@@ -144,14 +145,14 @@ def test_a_member_that_could_not_help_resumes_by_itself(tmp_path: Path, change: 
         node = swarm.nodes["m0"].node
         node.state.uplink_mb_s = 0.005
         await swarm.train(HELPLESS_S + 10)
-        assert node.state.cannot_help
+        assert node.state.is_uplink_too_slow
         merged = node.tokens.merged
         if change == "the others die":
             await swarm.kill("m1", "m2")
         else:
             node.state.uplink_mb_s = 2.0
         await swarm.train(200 if change == "the others die" else 20)
-        assert node.state.ready and node.tokens.merged > merged
+        assert node.state.is_ready and node.tokens.merged > merged
 
     swarm.play(scenario)
 
@@ -189,8 +190,8 @@ def test_a_bad_forwarder_is_avoided_and_gets_nobody_banned(tmp_path: Path, fault
         vars(swarm.network.contents[swarm.peer("m0")])["arriving_merge"] = bad_body
         await swarm.train(50)
         states = [node.node.state for node in swarm.nodes.values()]
-        assert any(s.failed_spreaders.count(s.member_of(swarm.peer("m0"))) for s in states)
-        assert not any(s.strikes.count(other.me) for s in states for other in states)
+        assert any(s.failed_spreaders.count(s.keyring.member_of(swarm.peer("m0"))) for s in states)
+        assert not any(s.bans.count(other.me) for s in states for other in states)
         await swarm.settle(30)
         assert min(swarm.versions()) >= 6 and len(set(map(swarm.digests, swarm.shells))) == 1
 

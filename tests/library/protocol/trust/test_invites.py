@@ -26,7 +26,7 @@ def test_a_key_changes_its_invite_only_for_one_that_lasts_longer() -> None:
     script, invites = Script(make_node()), []
     for invite, expires_at in ((X, 100), (Y, 100), (Y, 200), (X, 100)):
         speak(script, credential(B, invite, expires_at))
-        invites.append(script.node.state.invite_of(B))
+        invites.append(script.node.state.keyring.invite_of(B))
 
     assert invites == [X, X, Y, Y]
 

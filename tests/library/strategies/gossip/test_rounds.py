@@ -25,6 +25,7 @@ from p2pdiloco.protocol.actions import CutRound, FetchMix, FinishRound, OpenMix,
 from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco.protocol.mixing_plan import ALONE, GossipPlan, Row
 from p2pdiloco.protocol.signed.lineage import Chain
+from p2pdiloco.protocol.state_fetcher import may_ask
 from p2pdiloco.protocol.wire import Head, Link, LinkStage, Mixing, pack, unpack
 from p2pdiloco.strategies.gossip.adoption import REPLACED
 from p2pdiloco.strategies.gossip.rounds import (
@@ -132,7 +133,7 @@ def test_wrong_bytes_are_held_against_the_partner() -> None:
     failed = events.MixFailed(MixId(0, 3, "start"), B, "values that are not finite", hostile=True)
     script.do(failed)
     assert script.node.state.refusals["values that are not finite"] == 1
-    assert not script.node.state.cooled_down(B)
+    assert not script.node.state.is_trusted(B)
 
 
 def test_who_is_left_alone_is_told_that_nothing_counts() -> None:
@@ -501,7 +502,7 @@ def test_a_joiner_takes_no_round_that_nobody_could_be_in() -> None:
     script.beat(C, D, heads=heads(7))
     last = events.SnapshotInfo(2**53 - 1, digest("state", 0))
     assert script.do(events.RecordsFetched(B, 0, (), (last,))) == []
-    assert not script.node.state.may_ask(B)
+    assert not may_ask(script.node.state, B)
     script.now += 1.0
     assert actions.FetchRecords(C, 0, 0) in script.beat(C, heads=heads(7))
     ahead = events.SnapshotInfo(7 + LEAP_MAX, digest("state", 1))
@@ -535,7 +536,7 @@ def test_who_claims_merges_where_there_are_none_does_not_keep_a_node_from_settli
     script.beat(B, heads=tuple(Head(3, digest("other", 3, p), 10**9) for p in (0, 1)))
     script.do(events.SettleAsked())
     assert script.node.is_settled
-    assert not script.node.state.cooled_down(B)
+    assert not script.node.state.is_trusted(B)
 
 
 def test_a_node_that_settles_ends_what_it_has_begun_and_begins_nothing() -> None:

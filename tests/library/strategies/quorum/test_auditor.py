@@ -17,7 +17,7 @@ def test_a_dispute_is_audited_and_not_believed() -> None:
     assert script.hear(C, Disputed(RECORD)) == []
     script.do(events.MergeAudited(RECORD))
     state = script.node.state
-    assert not state.faulty and state.cooled_down(B) and not state.cooled_down(D)
+    assert not state.faulty and state.is_trusted(B) and not state.is_trusted(D)
 
 
 def test_a_dispute_without_inputs_costs_the_synchronizer_nothing() -> None:
@@ -52,7 +52,7 @@ def test_made_up_counters_convict_the_synchronizer_without_an_audit() -> None:
 def test_a_record_that_its_synchronizer_did_not_sign_convicts_nobody() -> None:
     script = training(B, C, D)
     script.hear(D, Disputed(replace(RECORD, contributors=RECORD.contributors * 2)))
-    assert not script.node.state.faulty and not script.node.state.cooled_down(D)
+    assert not script.node.state.faulty and not script.node.state.is_trusted(D)
 
 
 def test_contributors_that_nobody_knows_do_not_keep_a_merge_from_being_audited() -> None:

@@ -191,7 +191,7 @@ def test_who_was_started_anew_joins_a_round_of_one_that_waited_for_weeks() -> No
     script = training(B)
     asked = opened(None, int(30 * 24 * 3600 / IMPATIENT_MIN_S))
     assert script.hear(B, asked) == [PrepareContribution(asked.round)]
-    assert script.node.state.cooled_down(B)
+    assert script.node.state.is_trusted(B)
 
 
 def test_an_old_attempt_is_refused_counted_and_told_the_newer() -> None:
@@ -224,7 +224,7 @@ def test_a_peer_whose_bytes_were_wrong_gets_nothing() -> None:
 def test_a_made_up_fence_fences_nobody_off(hostile: RoundOpened) -> None:
     script = training(B, C)
     assert script.hear(C, hostile) == []
-    assert not script.node.state.cooled_down(C)
+    assert not script.node.state.is_trusted(C)
     assert script.hear(B, FIRST) == [PrepareContribution(ROUND)]
 
 

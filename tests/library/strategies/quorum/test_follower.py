@@ -40,8 +40,8 @@ from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Record
-from p2pdiloco.protocol.state import RETRY_MAX_S, UNBELIEVED_AFTER
-from p2pdiloco.protocol.state_fetcher import ANSWER_S, REPLAY_TRIES
+from p2pdiloco.protocol.state import RETRY_MAX_S
+from p2pdiloco.protocol.state_fetcher import ANSWER_S, REPLAY_TRIES, UNBELIEVED_AFTER
 from p2pdiloco.protocol.wire import Committed, RoundDeclined
 from p2pdiloco.strategies.quorum.election import term_of
 from p2pdiloco.strategies.quorum.follower import MAKER_NEWS_S
@@ -156,7 +156,7 @@ def test_a_record_that_is_wrong_is_refused_and_its_sender_left_alone(
     script = training(B)
     assert script.do(committed(B, lie)) == []
     assert script.node.state.refusals == {reason: 1}
-    assert not script.node.state.cooled_down(B)
+    assert not script.node.state.is_trusted(B)
     assert register(script).version == 0
 
 
@@ -185,7 +185,7 @@ def test_a_page_of_wrong_records_is_held_against_its_donor() -> None:
     script, lineage = training(B), make_records(3)
     announce(script, B, lineage)
     assert answer(script, B, [lineage[0], lineage[2]], ZERO) == []
-    assert not script.node.state.cooled_down(B)
+    assert not script.node.state.is_trusted(B)
 
 
 # -------------------------------------------------------------------- joining
@@ -436,7 +436,7 @@ def test_a_record_that_nobodys_state_leads_to_is_disbelieved() -> None:
     diverge(script)
     assert register(script).disbelieved == NEXT.digest
     assert not register(script).distrusted
-    assert not script.node.state.cooled_down(B), "its synchronizer"
+    assert not script.node.state.is_trusted(B), "its synchronizer"
     assert script.do(committed(C, NEXT)) == []
 
 

@@ -6,6 +6,7 @@ import pytest
 from protocol_builders import GENESIS, issue, make_log, make_node, make_record, make_records
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol import rollback
 from p2pdiloco.protocol.signed.orders import Amendment, Rollback, Target
 from p2pdiloco.protocol.wire import Head
 from p2pdiloco.strategies.quorum.reverts import check_epoch, ordered_part
@@ -36,7 +37,7 @@ def test_a_heavier_lineage_is_followed_only_up_to_the_target(node: QuorumState) 
 def test_an_epoch_without_an_order_is_not_followed(node: QuorumState) -> None:
     claimed = make_record(OLD[-1], epoch=9)
     assert ordered_part(node, 0, (claimed,)) is None
-    assert not node.obeys(0, Head(5, claimed.digest, 10**9, 10**9, 9))
+    assert not rollback.allows(node, 0, Head(5, claimed.digest, 10**9, 10**9, 9))
     node.orders = make_log()
     assert ordered_part(node, 0, (TARGET, NEW)) is None
 

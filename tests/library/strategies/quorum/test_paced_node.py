@@ -11,6 +11,7 @@ from p2pdiloco.pacing.policies import Calibrated, Fixed, Pressure, Tokens
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action, Send
 from p2pdiloco.protocol.ids import PeerId, RoundId
+from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.wire import Heartbeat, RoundOpened, pack, unpack
 
 H, SLACK = 12, 4
@@ -156,7 +157,7 @@ def test_steps_that_an_install_keeps_do_not_open_a_round_on_a_busy_machine() -> 
     assert register.chain
     register.chain.append(make_record(tokens={B: 900, C: 900}))
     script.do(events.FragmentInstalled(0, 1, state.ledger.pending[0], kept_steps=H - 3))
-    assert register.steps > state.window(register).opens and register.asks_for_time
+    assert register.steps > pace.window(state, register).opens and register.asks_for_time
 
 
 def test_a_run_without_slack_asks_nobody() -> None:
@@ -177,8 +178,8 @@ def test_a_late_merge_shortens_the_next_period() -> None:
     assert [part.steps for part in parts] == [10, 10]
     register.chain.append(late)
     assert late.period_steps == 10
-    assert state.offset(register) == 4
-    assert state.window(register) == (H - 4, H)
+    assert pace.offset(state, register) == 4
+    assert pace.window(state, register) == (H - 4, H)
 
 
 def test_what_is_served_teaches_the_node() -> None:
@@ -225,7 +226,7 @@ def test_no_heartbeat_of_a_busy_node_reports_its_steps_without_its_request(
 ) -> None:
     script = paced(B, leads=False)
     script.do(BUSY)
-    opens, closes = script.node.state.window(script.node.state.registers[0])
+    opens, closes = pace.window(script.node.state, script.node.state.registers[0])
     done = events.StepsDone(steps_at_once, 100, 0.1)
     told = [h for _ in range(closes) for h in heartbeats(script.everything(done), B)]
     in_window = [h for h in told if opens <= h.local_steps[0] < closes]

@@ -448,7 +448,7 @@ def test_wrong_bytes_are_a_strike_and_left_out() -> None:
     script, id_ = pulling_from_b()
     failed = events.PullFailed(id_, B, "PayloadError: a NaN", hostile=True)
     assert merging(script.do(failed)) == WITHOUT_B
-    assert not script.node.state.cooled_down(B)
+    assert not script.node.state.is_trusted(B)
     script.do(merged(id_))
     record = script.node.state.registers[0].chain.head  # type: ignore[union-attr]
     assert record
@@ -459,14 +459,14 @@ def test_an_unreachable_contributor_is_left_out_without_a_strike() -> None:
     script, id_ = pulling_from_b()
     script.do(events.PullFailed(id_, B, "timed out"))
     assert round_of(script).stage is RoundStage.MERGING
-    assert script.node.state.cooled_down(B)
+    assert script.node.state.is_trusted(B)
 
 
 def test_other_counters_than_reported_are_a_strike() -> None:
     script, id_ = pulling_from_b()
     script.do(pulled(id_, B, tokens=10**6))
     assert round_of(script).refused == {B: "other counters than it reported"}
-    assert not script.node.state.cooled_down(B)
+    assert not script.node.state.is_trusted(B)
 
 
 def test_a_pull_that_takes_too_long_is_left_out() -> None:
@@ -688,7 +688,7 @@ def test_a_peer_that_is_left_alone_is_not_waited_for_as_a_synchronizer() -> None
 def test_a_merge_ends_the_doubt_about_a_synchronizer() -> None:
     script = training(B)
     (record,) = make_records(1, synchronizer=B)
-    script.node.state.elections.timed_out.begin(script.node.state.member_of(B), script.now)
+    script.node.state.elections.timed_out.begin(script.node.state.keyring.member_of(B), script.now)
     assert not script.node.state.elections.is_eligible(B)
     script.hear(B, Committed(record))
     script.do(events.StateReached(0, 1, record.state_digest, record))

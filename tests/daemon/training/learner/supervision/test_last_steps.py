@@ -100,7 +100,7 @@ def test_they_are_merged_after_a_long_evaluation() -> None:
     (script,) = world.learners
     world.training.limit(script, 0)
     world.run(40)
-    assert script.node.state.standstill.is_stalled and end(world, script) == [True]
+    assert script.node.state.stall.is_stalled and end(world, script) == [True]
 
 
 def test_the_wait_ends_unmerged_if_the_quorum_needs_a_partner_that_hangs() -> None:

@@ -6,6 +6,7 @@ import pytest
 from tiny_run import A, B, C, Swarm, fixed_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
+from p2pdiloco.protocol.ending import is_confirmed
 from p2pdiloco.protocol.state import Condition
 
 
@@ -25,7 +26,7 @@ def test_all_end_with_the_same_model_and_keep_it_after_a_restart(
         for peer in (A, B, C):
             swarm.start(peer)
             await swarm.train(1.0)
-            assert swarm.nodes[peer].digests == final and swarm.nodes[peer].node.state.is_confirmed
+            assert swarm.nodes[peer].digests == final and is_confirmed(swarm.nodes[peer].node.state)
             await swarm.kill(peer)
 
     play_swarm(tmp_path, scenario, fixed_run(100 * TOKENS_PER_STEP, strategy=strategy))
