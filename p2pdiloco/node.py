@@ -11,11 +11,19 @@ event that answers one of its actions. The daemon and the simulator both drive i
 
 Only `handle` changes the core. The daemon reads it through the frozen views of `node.read`, and
 leaves `state`, `strategy` and the other parts to the simulator and the tests.
+
+Beyond the glossary of ARCHITECTURE.md, the core uses these terms:
+
+- A *register* is this node's progress on one fragment (`FragmentProgress`).
+- A *robust* run, which is the default, distrusts its members and counts them by invite.
+- A node's *incarnation* grows with each restart, so that its new heartbeats outrank its old ones.
+- The bootstrap peer *seals* a model by announcing that the run has ended with it.
+- *Partners* are the members that have trained with this node, which the end of a run may wait for.
 """
 
 import random
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -47,7 +55,7 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.state_fetcher import better_heads
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
 from p2pdiloco.protocol.trust import invites, verdicts
-from p2pdiloco.protocol.wire import SEAL, Heartbeat, Left, Message, Ordered
+from p2pdiloco.protocol.wire import Heartbeat, Left, Message, Ordered
 from p2pdiloco.strategies.base import Strategy
 from p2pdiloco.strategies.gossip.strategy import GossipStrategy
 from p2pdiloco.strategies.hybrid import HybridStrategy
@@ -119,25 +127,28 @@ class Node:
             has_learner=config.has_learner,
             awaits_start=config.wait_for > 0 and not has_started,
         )
+        """What all the parts below share. They request actions by appending to `state.out`."""
         self.strategy = strategy(self.state)
         self.start = CommonStart(self.state)
+        """Holds the learner before its first step, until enough members are there."""
         self.attendance = Attendance(self.state)
+        """Makes the run wait for absent members that have their own data."""
         self.ending = Ending(self.state, self.strategy)
+        """Stops the learner at the end of the run, and agrees with the others on the model."""
         self.allowance = Allowance(self.state, self.strategy)
-        self.speed_meter = SpeedMeter(self.state)
-        self.speed_bounds = SpeedBounds(self.state)
+        """Lets the learner rest once it has trained its share of the run's remaining tokens."""
         self.dealer = Dealer(self.state, config.deck, self.strategy) if config.deck else None
+        """Divides the data among the members, if they all have the same, which is the `deck`."""
+        self.speed_meter = SpeedMeter(self.state)
+        """Measures our learner's speed, for the status."""
+        self.speed_bounds = SpeedBounds(self.state)
+        """Bounds the speeds that members claim by their merged work, also for the status."""
         self.read = CoreReader(self.strategy, self.ending, self.attendance, self.speed_bounds)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
-        """From when version 0 may be fetched; None until discovery has first reported."""
+        """From when version 0, the *genesis*, may be fetched; None until peers were looked for."""
         if saved:
-            self.state.running_s = float(saved.get("running_s", 0))
-            self._resume_verdicts(saved)
-            self._resume_ledger(saved)
-            self.strategy.resume(saved)
-            if self.dealer:
-                self.dealer.resume(saved.get("read", ()))
+            self._resume(saved)
 
     def handle(self, event: events.Event, now: float) -> list[Action]:
         """Handles one event, and returns the actions that the caller must carry out, in order."""
@@ -149,10 +160,11 @@ class Node:
         self.history.append((now, event))
         was_ending = state.is_ending
         if not state.has_left:
-            self.ending.update()
+            # The run may have reached its end in the last `_poll`, or before a restart.
+            self.ending.enter_or_leave()
             self.strategy.before_event()
             self._dispatch(event)
-        if not state.has_left:
+        if not state.has_left:  # The event itself may have made the node leave.
             self._after_event(event, was_ending)
             self._poll()
         actions = state.out
@@ -221,15 +233,12 @@ class Node:
         proofs = [[r.pack().hex(), state.faulty[peer].reason] for peer, r in state.proofs.items()]
         optional = {
             "running_s": round(state.running_s),
-            "proofs": proofs,
-            "confirmed": state.end.confirmed,
-            "tally": [list(count) for count in state.tally.counts.items()],
-            "agreed": state.end.agreed,
-            "seal": SEAL.dump_python(state.end.seal, mode="json"),
-            "partners": self.ending.partners_to_save(),
-            "waits": self.attendance.save(),
-            "several_invites": state.keyring.has_several_invites,
             "started": state.config.wait_for > 0 and not state.awaits_start,
+            "several_invites": state.keyring.has_several_invites,
+            "tally": [list(count) for count in state.tally.counts.items()],
+            **self.ending.save(),
+            "waits": self.attendance.save(),
+            "proofs": proofs,
             "read": self.dealer.save() if self.dealer else [],
         }
         present = {key: value for key, value in optional.items() if value}
@@ -247,20 +256,25 @@ class Node:
             return False
         return register.installed == register.version or not state.learner_alive
 
-    def _resume_verdicts(self, saved: Mapping[str, Any]) -> None:
-        """Restores what the node had learnt about other members.
+    # ---------------------------------------------------------------- after a restart
 
-        That is the proofs of their false merges, their token counts in gossip, and what the end of
-        the run needs: with which model they have ended, and which of them to wait for.
-        """
-        self.state.keyring.has_several_invites = bool(saved.get("several_invites"))
-        self.state.end.confirmed = list(saved.get("confirmed", ()))
-        self.state.end.agreed = list(saved.get("agreed", ()))
-        self.state.end.seal = SEAL.validate_python(saved.get("seal"))
-        self.ending.partners.resume(saved.get("partners", ()))
+    def _resume(self, saved: Mapping[str, Any]) -> None:
+        """Restores what `save` has returned."""
+        state = self.state
+        state.running_s = float(saved.get("running_s", 0))
+        state.keyring.has_several_invites = bool(saved.get("several_invites"))
+        state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
+        self.ending.resume(saved)
         self.attendance.resume(saved.get("waits", {}))
-        self.state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
-        for packed, reason in saved.get("proofs", ()):
+        self._resume_proofs(saved.get("proofs", ()))
+        self._resume_ledger(saved)
+        self.strategy.resume(saved)
+        if self.dealer:
+            self.dealer.resume(saved.get("read", ()))
+
+    def _resume_proofs(self, proofs: Iterable[tuple[str, str]]) -> None:
+        """Flags the members again that have signed a false merge record."""
+        for packed, reason in proofs:
             try:
                 record = unpack_record(bytes.fromhex(packed))
             except PeerError as error:
@@ -281,6 +295,8 @@ class Node:
             for record in records:
                 ledger.revise(p, record.version, record.counted_tokens_of(self.state.me))
         self.strategy.ledger_restored()
+
+    # ---------------------------------------------------------------- the three stages of `handle`
 
     def _dispatch(self, event: events.Event) -> None:  # noqa: C901 (one case for each event)
         """Passes the event to the part of the node that is responsible for it."""
@@ -353,49 +369,76 @@ class Node:
     def _after_event(self, event: events.Event, was_ending: bool) -> None:
         """Updates everything that follows from the state which the event has left.
 
-        Setting the heartbeat's deadline to now makes `_poll` announce a change at once.
+        Each group of calls reads what the groups before it have decided.
         """
         state = self.state
         heartbeats = self.strategy.heartbeats
-        self.ending.update()
+
+        # Has the run ended, or started? The other nodes are waiting for such news.
+        self.ending.enter_or_leave()
         has_ending_changed = state.is_ending != was_ending
-        if has_ending_changed:
-            heartbeats.deadline = state.now  # The last rounds are waiting for this news.
-        if self.start.update(heartbeats.is_due):
-            heartbeats.deadline = state.now
-        learner.watch_for_stall(state, event, self.strategy.holds_learner or state.awaits_start)
+        has_start_news = self.start.update(heartbeats.is_due)
+        if has_ending_changed or has_start_news:
+            heartbeats.make_due()
+
+        # Is the learner stepping, and with which batch size and learning rates?
+        is_held = self.strategy.holds_learner or state.awaits_start
+        learner.watch_for_stall(state, event, is_held)
         learner.follow_amendments(state)
         if isinstance(event, _STEERING_EVENTS):
-            # Steering scales the learner's batch size and learning rates.
             steering.steer(state, self.strategy.tokens_merged)
-        is_allowance_due = isinstance(event, _ALLOWANCE_EVENTS) or heartbeats.is_due
-        if is_allowance_due or has_ending_changed:
+
+        # How many more tokens may it train? That is fewer while the run waits for a member.
+        if isinstance(event, _ALLOWANCE_EVENTS) or heartbeats.is_due:
             self.attendance.update(self.strategy.tokens_merged)
-        # The allowance is the learner's share of the remaining tokens. `update` returns whether the
-        # learner has begun or stopped resting because of it.
-        if (is_allowance_due or has_ending_changed) and self.allowance.update():
-            heartbeats.deadline = state.now
+            has_resting_changed = self.allowance.update()
+            if has_resting_changed:
+                heartbeats.make_due()
+
+        # These three do not depend on each other.
         self.speed_meter.update(event)
         self.speed_bounds.update()
         self.strategy.after_event(event)
 
     def _poll(self) -> None:
-        """Does the periodic work if a heartbeat is due, and lets the strategy advance."""
-        strategy = self.strategy
-        if not strategy.heartbeats.is_due and self.ending.advance():
-            strategy.heartbeats.deadline = self.state.now
-        is_heartbeat_due = strategy.heartbeats.is_due
+        """Advances the end of the run and the rounds, and sends a heartbeat if one is due."""
+        heartbeats = self.strategy.heartbeats
+        if not heartbeats.is_due:  # Otherwise `_beat` advances the end.
+            has_end_news = self.ending.advance()
+            if has_end_news:
+                heartbeats.make_due()
+        is_heartbeat_due = heartbeats.is_due
         if is_heartbeat_due:
-            self.ending.beat()
-            if self.dealer:
-                self.dealer.beat()
-            strategy.heartbeats.broadcast()
-            self.state.membership.forget(self.state.now)
-            strategy.fetcher.poll()
-            self._start_from_genesis()
-            if self.state.config.is_robust:
-                verdicts.update(self.state)
-        strategy.poll(is_heartbeat_due)
+            self._beat()
+        self.strategy.poll(is_heartbeat_due)
+
+    def _beat(self) -> None:
+        """Sends a heartbeat, and does the work that is needed only that often."""
+        state = self.state
+        # The heartbeat reports the stage of the end and the claimed data, so these come first.
+        self.ending.review_absences()
+        self.ending.advance()
+        if self.dealer:
+            self.dealer.beat()
+        self.strategy.heartbeats.broadcast()
+
+        state.membership.forget(state.now)
+        self.strategy.fetcher.poll()
+        self._start_from_genesis()
+        if state.config.is_robust:
+            verdicts.update(state)
+
+    def _start_from_genesis(self) -> None:
+        """Fetches version 0 from the bootstrap peers if no member has anything newer."""
+        state = self.state
+        if self._genesis_at is None or state.now < self._genesis_at:
+            return
+        for register in state.registers:
+            if register.chain is None and not better_heads(state, register):
+                for donor in state.config.genesis_donors:
+                    self.strategy.fetcher.ask(register, donor)
+
+    # ---------------------------------------------------------------- single events
 
     def _receive(self, sender: PeerId, message: Message) -> None:
         """Handles a peer's message. A message that breaks the protocol gets its sender banned."""
@@ -409,25 +452,32 @@ class Node:
                 case Ordered(orders):
                     order_gossip.take(state, orders)
                 case Heartbeat():
-                    self.strategy.heartbeats.check(message)
-                    if message.is_owner and message.has_learner:
-                        invites.count(state, sender)
-                    order_gossip.heartbeat(state, sender, message)
-                    self.ending.heartbeat(sender, message)
-                    self.attendance.heartbeat(sender, message)
-                    self.strategy.receive(sender, message)
-                    if self.dealer:
-                        self.dealer.heard(sender)
+                    self._heartbeat(sender, message)
                 case _:
                     self.strategy.receive(sender, message)
         except PeerError as error:
             state.refuse(str(error), sender)
 
-    def _outrank_twin(self, unix_s: float) -> None:
-        """Takes an incarnation above the twin's.
+    def _heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
+        """Passes a heartbeat to the parts that read it. Raises PeerError if it is invalid."""
+        self.strategy.heartbeats.check(heartbeat)
+        if heartbeat.is_owner and heartbeat.has_learner:
+            # The owner counts as a member once its node trains. The sender's credential decides
+            # whether it is that node, and its claim only spares us that check for all others.
+            invites.update_has_several(self.state, learner=sender)
+        order_gossip.heartbeat(self.state, sender, heartbeat)
+        self.ending.heartbeat(sender, heartbeat)
+        self.attendance.heartbeat(sender, heartbeat)
+        # This records the heartbeat in the membership. Until here, that has the previous one.
+        self.strategy.receive(sender, heartbeat)
+        if self.dealer:
+            self.dealer.heard(sender)
 
-        The twin's own is either one above the incarnation that it copied, or the time on its clock
-        at its start.
+    def _outrank_twin(self, unix_s: float) -> None:
+        """Takes an incarnation above that of a *twin*, a copy of this node with the same key.
+
+        Peers would otherwise take our heartbeats for old ones. The twin's incarnation is either one
+        above the one that it copied, or the time on its clock at its start.
         """
         highest = max(self.config.incarnation + 1, int(unix_s))
         self.state.config = replace(self.config, incarnation=highest + 1)
@@ -451,23 +501,13 @@ class Node:
             self._genesis_at = self.state.now + (JOIN_PATIENCE_S if new else 0.0)
             self.strategy.heartbeats.broadcast()
 
-    def _start_from_genesis(self) -> None:
-        """Fetches version 0 from the bootstrap peers if no member has anything newer."""
-        state = self.state
-        if self._genesis_at is None or state.now < self._genesis_at:
-            return
-        for register in state.registers:
-            if register.chain is None and not better_heads(state, register):
-                for donor in state.config.genesis_donors:
-                    self.strategy.fetcher.ask(register, donor)
-
     def _learner_changed(self, has_learner: bool) -> None:
-        """Enters or leaves the rounds, and tells the same members as if the node were leaving."""
+        """Enters or leaves the rounds, because the node has gained or lost its learner."""
         state = self.state
         if has_learner == state.has_learner:
             return
         state.has_learner = has_learner
-        invites.count(state, state.me if has_learner else None)
+        invites.update_has_several(state, learner=state.me if has_learner else None)
         waiting = () if has_learner else self.strategy.leave()
         if state.learner_alive and not has_learner:
             self.strategy.handle(events.LearnerStopped(learner.NO_LONGER_TRAINS))
@@ -492,7 +532,7 @@ class Node:
         measure_learning_speed(state, event)
         if self.dealer:
             self.dealer.blocks_read(event.blocks)
-        # The strategy goes first, so that an announcement includes any new request for time.
+        # The strategy may now ask to put a round off, which the announcements below must include.
         self.strategy.handle(event)
         for register, steps in zip(state.registers, before, strict=True):
             if steps < pace.window(state, register).opens <= register.steps:

@@ -41,7 +41,7 @@ def violations(source: str) -> Iterator[int]:
     [
         "shell.node.state.uplink_mb_s = 1.0",
         "tokens = self._node.strategy.tokens_merged",
-        "node.ending.update()",
+        "node.ending.advance()",
         "node.read._state",
         "hidden = self._shell.node",
         "from p2pdiloco.node import Node\ndef look(hidden: Node | None): ...",

@@ -7,7 +7,8 @@ After those, read `signed/lineage.py`, which defines merge records and decides w
 wins.
 
 `ledger.py` counts tokens, `presence/` knows who is there, and `trust/` whom to believe.
-`learning/` steers the learner, and `ending.py` ends the run.
+`learning/` steers the learner, `state_fetcher.py` catches up with other nodes, and `ending.py` ends
+the run.
 
 A few conventions hold throughout the core:
 

@@ -29,7 +29,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import Member
 from p2pdiloco.protocol.names import name_and_id, name_list, shown_name
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.wire import Head, Heartbeat, Seal
+from p2pdiloco.protocol.wire import SEAL, Head, Heartbeat, Seal
 
 RECENT_PEERS_MAX = 16
 """A node compares its final model with those of this many members, the most recently heard."""
@@ -74,7 +74,8 @@ class Progress(Protocol):
 class Ending:
     """Moves a node through the stages of the end of a run.
 
-    `explanation` tells the user what the end is waiting for, or how it went.
+    `enter_or_leave` decides whether the run is at its end, and `advance` then takes the node from
+    stage to stage. `explanation` tells the user what the end is waiting for, or how it went.
     """
 
     def __init__(self, node: CoreState, progress: Progress) -> None:
@@ -85,8 +86,8 @@ class Ending:
         self.awaited: list[PeerId] = []
         """The missing partners for which the owner's node is waiting."""
         self._gives_up_partners = False
-        self._drained_at = self._awaited_at = self._beat_at = node.now
-        """When the node became drained, last waited for a missing partner, and last ran `beat`."""
+        self._drained_at = self._awaited_at = self._reviewed_at = node.now
+        """When the node became drained, last waited for a missing partner, and last reviewed."""
         self._agreed_at: float | None = None
         """Since when the node has had no reason to wait, or None while it has one."""
 
@@ -108,16 +109,31 @@ class Ending:
             is_partner_missing=bool(self.missing),
         )
 
-    def partners_to_save(self) -> list[list[str]]:
-        """Returns the partners for which the node must wait after a restart.
+    def save(self) -> dict[str, Any]:
+        """Returns who has ended with which model, and the partners to wait for after a restart.
 
         If the model has become final without its partners, none are saved. Otherwise a member that
         returned late could make the model provisional again.
         """
-        is_settled = self.is_final and (self.is_finished or self.node.end.sealed_by)
-        return [] if is_settled and not is_confirmed(self.node) else self.partners.save()
+        end = self.node.end
+        is_settled = self.is_final and (self.is_finished or end.sealed_by)
+        is_final_alone = is_settled and not is_confirmed(self.node)
+        return {
+            "confirmed": end.confirmed,
+            "agreed": end.agreed,
+            "seal": SEAL.dump_python(end.seal, mode="json"),
+            "partners": [] if is_final_alone else self.partners.save(),
+        }
 
-    def update(self) -> None:
+    def resume(self, saved: Mapping[str, Any]) -> None:
+        """Restores what `save` has returned, of which empty values may be missing."""
+        end = self.node.end
+        end.confirmed = list(saved.get("confirmed", ()))
+        end.agreed = list(saved.get("agreed", ()))
+        end.seal = SEAL.validate_python(saved.get("seal"))
+        self.partners.resume(saved.get("partners", ()))
+
+    def enter_or_leave(self) -> None:
         """Stops the learner when the end is reached, and resumes it if the end has moved."""
         node = self.node
         is_reached = self._is_reached()
@@ -157,7 +173,7 @@ class Ending:
         """Ends the run here. A heavier lineage is trained on, because it may break the seal."""
         if rank_of(self.node.heads) <= rank_of(sealed.heads):
             self.node.end.seal = sealed
-            self.update()
+            self.enter_or_leave()
 
     def _hear_bootstrap_peer(self, peer: PeerId, heartbeat: Heartbeat) -> None:
         node = self.node
@@ -170,18 +186,17 @@ class Ending:
             node.end.seal = None
             node.end.was_here_before = True
 
-    def beat(self) -> None:
-        """Reviews the partners and the time limits. Call it once per heartbeat period."""
+    def review_absences(self) -> None:
+        """Updates the partners, and notices if we have slept. Call it once per heartbeat period."""
         node = self.node
         self.partners.beat()
-        has_slept = node.now - self._beat_at > ABSENT_S * node.membership.slowness
+        has_slept = node.now - self._reviewed_at > ABSENT_S * node.membership.slowness
         if has_slept and not self.is_finished:  # Nobody could be heard, so the waits start again.
             self._drained_at = node.now
-        self._beat_at = node.now
-        self.advance()
+        self._reviewed_at = node.now
 
     def advance(self) -> bool:
-        """Moves on as far as the state allows, and returns whether that is news for the others."""
+        """Moves through the stages of the end, and returns whether that is news for the others."""
         if not self.node.is_ending:
             return False
         before = self._announced

@@ -528,7 +528,10 @@ class SettleAsked:
 
 @dataclass(frozen=True, slots=True)
 class PartnersGivenUp:
-    """The bootstrap peer is to finish without its missing partners, until the run is extended."""
+    """The bootstrap peer is to finish without its missing partners, until the run is extended.
+
+    Those are silent members that may hold a newer model; see `ending.Partners`.
+    """
 
 
 @dataclass(frozen=True, slots=True)

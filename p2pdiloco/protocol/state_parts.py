@@ -138,9 +138,9 @@ class RunEnd:
     since: float | None = None
     """When the node left `EndStage.TRAINING`."""
     agreed: list[str] = field(default_factory=list)
-    """The digests of the heads that another node was last seen to end with."""
+    """The digests of the heads that were last confirmed, or that we ended with as the owner."""
     confirmed: list[str] = field(default_factory=list)
-    """The digests of the heads that a node on another machine was last seen to end with."""
+    """The digests of the heads that another node was last seen to end with."""
     sealed_by: PeerId | None = None
     """The bootstrap peer, once it holds the final model. No other peer is followed then."""
     seal: Seal | None = None

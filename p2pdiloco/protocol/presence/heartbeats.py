@@ -43,6 +43,10 @@ class Heartbeats:
     def is_due(self) -> bool:
         return self.state.now >= self.deadline
 
+    def make_due(self) -> None:
+        """Has the next heartbeat sent at the end of the current event, because there is news."""
+        self.deadline = self.state.now
+
     def broadcast(self) -> None:
         """Sends this period's heartbeat, and sets the deadline for the next."""
         state = self.state

@@ -48,8 +48,8 @@ def learn_maker(node: CoreState, record: Record) -> None:
     discovered(node, [c for c in shown if is_signed(c, config.membership_id, config.owner, verify)])
 
 
-def count(node: CoreState, learner: PeerId | None) -> None:
-    """Notes whether the run has several invites. `learner` is a node that is known to train.
+def update_has_several(node: CoreState, learner: PeerId | None) -> None:
+    """Sets `has_several_invites` once that is so. `learner` is a node that is known to train.
 
     The owner's key is an invite too, but counts only if its node trains.
     """
@@ -69,6 +69,6 @@ def _keep(node: CoreState, credential: Credential) -> None:
         needed = node.membership.members.keys() | node.proofs.keys()
         keyring.credentials = {p: each for p, each in keyring.credentials.items() if p in needed}
     keyring.credentials[credential.peer] = credential
-    count(node, node.me if node.has_learner else None)
+    update_has_several(node, node.me if node.has_learner else None)
     node.membership.reconsider(credential.peer)
     verdicts.flag_by_invite(node, [credential.peer])
