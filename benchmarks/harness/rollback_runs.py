@@ -154,5 +154,5 @@ def _go_on(world: World, case: str, body: Rollback) -> None:
 
 def _holds_merged_model(world: World, machine: Machine) -> None:
     state = world.node(machine.name).state
-    if state.trial.fragments or any(r.version < 1 or r.pursuit for r in state.registers):
+    if state.trial.fragments or any(r.version < 1 or r.catch_up for r in state.registers):
         raise world.checkers.broken(machine.name, "it holds no merged model")

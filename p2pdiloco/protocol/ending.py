@@ -478,7 +478,7 @@ def would_reopen(node: CoreState, tokens_total: int) -> bool:
     if node.config.gossip or node.orders.has_finish:
         return False  # The end does not depend on the lineage.
     is_short = node.config.initial_tokens + tokens_total < (node.end_tokens or 0)
-    return is_short and is_confirmed(node) and not any(r.distrusted for r in node.registers)
+    return is_short and is_confirmed(node) and not any(r.is_corrupt for r in node.registers)
 
 
 def is_final_model(*, is_agreed: bool, is_confirmed: bool, is_partner_missing: bool) -> bool:

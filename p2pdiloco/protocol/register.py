@@ -43,7 +43,7 @@ class PendingCatchUp:
     It leads to the last record of `lineage`, as `source` sent it.
     """
 
-    catch_up: CatchUp
+    action: CatchUp
     lineage: tuple[Record, ...]
     source: PeerId
     common_version: int | None = None
@@ -54,13 +54,13 @@ class PendingCatchUp:
         """The version at which the catch-up ends."""
         if self.lineage:
             return self.lineage[-1].version
-        snapshot = self.catch_up.snapshot
+        snapshot = self.action.snapshot
         return snapshot.version if snapshot else 0
 
     @property
     def is_news(self) -> bool:
         """Whether the catch-up only applies the next merge, as it does in normal operation."""
-        return self.catch_up.snapshot is None and len(self.catch_up.records) == 1
+        return self.action.snapshot is None and len(self.action.records) == 1
 
     def is_progress(self, version: int) -> bool:
         """Returns whether reaching this version does more than go back to where a fork began."""
@@ -103,7 +103,7 @@ class FragmentProgress[RoundT = Any]:
     """The records of our lineage, or None while we hold no state of the fragment."""
     installed: int | None = None
     """The version that the learner holds."""
-    handed: str | None = None
+    handed_digest: str | None = None
     """The digest of the head that was last sent to the learner."""
     steps: int = 0
     """The inner steps that the learner has taken on version `installed`."""
@@ -117,7 +117,7 @@ class FragmentProgress[RoundT = Any]:
     """When we last opened a round, so that a failing fragment does not starve the others."""
     reopen_at: float = float("-inf")
     """The earliest time for another round after a failed one."""
-    pursuit: PendingCatchUp | None = None
+    catch_up: PendingCatchUp | None = None
     """The catch-up that is under way."""
     asked: PeerId | None = None
     """The peer whose records after version `asked_after` we have awaited since `asked_at`."""
@@ -127,12 +127,12 @@ class FragmentProgress[RoundT = Any]:
     """The earliest time for another catch-up after a failed one."""
     failures: int = 0
     """The number of consecutive catch-ups that have failed."""
-    distrusted: bool = False
+    is_corrupt: bool = False
     """Whether our state is corrupt or differs from a record's digest, and needs a snapshot."""
     damaged: int = 0
     """How often our own state was found damaged in memory."""
     mended_at: float | None = None
-    """When a distrusted state was last replaced."""
+    """When a corrupt state was last replaced."""
     doubted: str | None = None
     """The digest of a record whose merge did not lead from our state to the state that it names.
 
@@ -160,7 +160,7 @@ class FragmentProgress[RoundT = Any]:
     newest_seen: int = -1
     """The newest version that anybody holds, as far as we know."""
     offered_for: int = 0
-    """The version for which a snapshot of `handed` was offered, even if that round failed."""
+    """The version for which the learner's values were offered, even if that round failed."""
     invited_to: tuple[int, int] = (0, 0)
     """The version and opening of the last round that we were invited to."""
     invited_at: float = 0.0
@@ -170,7 +170,7 @@ class FragmentProgress[RoundT = Any]:
     first_try: tuple[int, float] = (-1, 0.0)
     """The last version on which we wanted a round with a second member, and when we first did."""
     has_skipped_install: bool = False
-    """Whether the learner is only treated as if it held `handed`; see `SkipInstall`."""
+    """Whether the learner is only treated as if it held `handed_digest`; see `SkipInstall`."""
 
     @property
     def version(self) -> int:
@@ -186,7 +186,7 @@ class FragmentProgress[RoundT = Any]:
         """Returns whether it is worth asking for a lineage of this weight."""
         if self.chain is None or self.revert:
             return True
-        return weight > self.chain.weight or (self.distrusted and weight == self.chain.weight)
+        return weight > self.chain.weight or (self.is_corrupt and weight == self.chain.weight)
 
     def gains_from_head(self, head: Head) -> bool:
         """Returns whether it is worth asking for the lineage that a heartbeat announces."""
@@ -194,7 +194,7 @@ class FragmentProgress[RoundT = Any]:
         if head.version < 0 or chain is None:
             return head.version >= 0
         if head.digest == chain.digest:
-            return self.distrusted
+            return self.is_corrupt
         return self.gains_from(head.weight)
 
     def attempt_in(self, term: int) -> int:
@@ -203,4 +203,4 @@ class FragmentProgress[RoundT = Any]:
     @property
     def busy(self) -> bool:
         """Whether a catch-up, or a request for records, is under way."""
-        return self.pursuit is not None or self.asked is not None
+        return self.catch_up is not None or self.asked is not None

@@ -270,8 +270,8 @@ class CoreState:
 
     @property
     def has_intact_model(self) -> bool:
-        """Whether we hold every fragment, and none is damaged or being replaced."""
-        is_intact = all(r.chain and not (r.distrusted or r.pursuit) for r in self.registers)
+        """Whether we hold every fragment, and none is corrupt or being replaced."""
+        is_intact = all(r.chain and not (r.is_corrupt or r.catch_up) for r in self.registers)
         return is_intact and self.change is None
 
     def tokens_in(self, register: FragmentProgress) -> int:

@@ -51,7 +51,7 @@ class StateFetcher:
             if register.newest_seen != register.version:
                 newer = (head.version for head in better_heads(node, register))
                 register.newest_seen = max(newer, default=register.version)
-            if register.distrusted:
+            if register.is_corrupt:
                 self.ask(register, node.me)
 
     def ask(self, register: FragmentProgress, peer: PeerId) -> None:
@@ -66,7 +66,7 @@ class StateFetcher:
             return
         if not may_ask(node, peer):
             return
-        depth = RECORDS_KEPT if register.distrusted else 0
+        depth = RECORDS_KEPT if register.is_corrupt else 0
         self._fetch(register, peer, max(0, register.version - depth))
 
     def may_replay(self, register: FragmentProgress) -> bool:
@@ -90,9 +90,9 @@ class StateFetcher:
 
     def _needs_state(self, register: FragmentProgress) -> bool:
         """Returns whether the fragment is downloading a snapshot, or will have to."""
-        if register.pursuit:
-            return register.pursuit.catch_up.snapshot is not None
-        return register.chain is None or register.distrusted or not self.may_replay(register)
+        if register.catch_up:
+            return register.catch_up.action.snapshot is not None
+        return register.chain is None or register.is_corrupt or not self.may_replay(register)
 
     def _fetch(self, register: FragmentProgress, peer: PeerId, after: int) -> None:
         register.asked = peer
@@ -109,35 +109,35 @@ class StateFetcher:
         """Stops using the state, and reloads it from our own disk or from a peer."""
         node = self.node
         register = node.registers[event.fragment]
-        if register.distrusted or register.version != event.version:
+        if register.is_corrupt or register.version != event.version:
             return
         register.damaged += 1
         node.note(
             f"fragment {register.index} v{register.version} was damaged in memory and is being "
             f"replaced"
         )
-        self._distrust(register)
+        self._mark_corrupt(register)
         self.ask(register, node.me)
 
-    def _distrust(self, register: FragmentProgress) -> None:
+    def _mark_corrupt(self, register: FragmentProgress) -> None:
         """Marks the fragment's state as unusable until it is reloaded.
 
         The learner may hold the same corrupt values, so it will be given the fragment again.
         """
-        register.distrusted = True
-        register.handed = None
+        register.is_corrupt = True
+        register.handed_digest = None
 
     def catch_up_failed(self, event: events.CatchUpFailed) -> None:
         """Backs off from the fragment and its donor, and gives the learner the version reached."""
         node = self.node
         register = node.registers[event.fragment]
-        pursuit = register.pursuit
-        register.pursuit = None
-        assert pursuit, f"fragment {event.fragment} was not being caught up"
+        pending = register.catch_up
+        register.catch_up = None
+        assert pending, f"fragment {event.fragment} was not being caught up"
         register.failures += 1
         pause_s = backoff_s(RETRY_S, register.failures, RETRY_MAX_S)
         register.retry_at = node.now + pause_s
-        node.failed_donors.begin(pursuit.source, node.now)
+        node.failed_donors.begin(pending.source, node.now)
         reason = sentence(event.reason)
         node.note(f"fragment {register.index}: {reason}; next try in {pause_s:.1f} s")
         if register.chain:

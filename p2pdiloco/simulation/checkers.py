@@ -300,10 +300,10 @@ class Checkers:
         self, machine: Machine, before: _Position, register: FragmentProgress
     ) -> None:
         chain = register.chain
-        pursuit = register.pursuit
+        pending = register.catch_up
         assert chain
         # A catch-up may pass through lighter versions, so the record that it leads to counts too.
-        target = pursuit.lineage[-1] if pursuit else chain.head
+        target = pending.lineage[-1] if pending else chain.head
         repaired = register.mended_at == machine.node.state.now if machine.node else False
         if max(_weight(target), _weight(chain.head)) <= before.weight and not repaired:
             raise self.broken(

@@ -60,8 +60,8 @@ class Endings:
         if _num_orders(state) != self._num_orders[state.me] or not state.end_tokens:
             return
         tokens_to_come = (
-            register.pursuit.lineage[-1].tokens_total
-            if register.pursuit and register.pursuit.lineage and register.pursuit.catch_up.snapshot
+            register.catch_up.lineage[-1].tokens_total
+            if register.catch_up and register.catch_up.lineage and register.catch_up.action.snapshot
             else head.tokens_total
             for register, head in zip(state.registers, state.heads, strict=True)
         )

@@ -78,7 +78,7 @@ def learner_started(node: CoreState) -> None:
     if node.learner.amendment != Amendment():
         node.do(AmendLearner(node.learner.amendment))
     for register in node.registers:
-        if register.chain and not register.pursuit:
+        if register.chain and not register.catch_up:
             hand_over(node, register)
 
 
@@ -88,13 +88,13 @@ def hand_over(node: CoreState, register: FragmentProgress) -> None:
     Installing the same state twice would discard the steps that the learner has taken since.
     """
     assert register.chain
-    if register.distrusted or node.rolling_back:
+    if register.is_corrupt or node.rolling_back:
         return
-    if not node.learner_alive or register.handed == register.chain.digest:
+    if not node.learner_alive or register.handed_digest == register.chain.digest:
         return
     keep = node.share_to_keep(register)
     register.has_skipped_install = keep > 0 and node.should_skip_install(register)
-    register.handed = register.chain.digest
+    register.handed_digest = register.chain.digest
     register.handed_at = node.now
     register.offered_for = 0
     if register.has_skipped_install:

@@ -58,7 +58,7 @@ class GossipFetcher(StateFetcher):
             return
         self.adoption.heartbeat(sender, heartbeat)
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):
-            if head.version >= 0 and (register.chain is None or register.distrusted):
+            if head.version >= 0 and (register.chain is None or register.is_corrupt):
                 self.ask(register, sender)
 
     def records_fetched(self, event: events.RecordsFetched) -> None:
@@ -72,9 +72,9 @@ class GossipFetcher(StateFetcher):
         if register.asked != event.peer:
             return
         register.asked = None
-        adopts = register.chain is not None and not register.distrusted
+        adopts = register.chain is not None and not register.is_corrupt
         offered = self.adoption.wanted(register, event.snapshots) if adopts else event.snapshots
-        if register.pursuit or offered is None:
+        if register.catch_up or offered is None:
             return
         genesis = node.config.genesis_digests[event.fragment]
         usable = [
@@ -90,7 +90,7 @@ class GossipFetcher(StateFetcher):
         others = node.config.genesis_donors if snapshot.version == 0 else ()
         donors = [peer for peer in dict.fromkeys([event.peer, *others]) if peer != node.me]
         catch_up = CatchUp(event.fragment, snapshot, (), (), tuple(donors[:DONORS_MAX]), adopts)
-        register.pursuit = PendingCatchUp(catch_up, (), event.peer)
+        register.catch_up = PendingCatchUp(catch_up, (), event.peer)
         node.do(catch_up)
 
     def _is_near(self, register: FragmentProgress, version: int) -> bool:
@@ -108,17 +108,17 @@ class GossipFetcher(StateFetcher):
         """Starts from a whole state that was loaded from a peer or from our own disk."""
         node = self.node
         register = node.registers[event.fragment]
-        assert register.pursuit and event.record is None
-        is_own = register.pursuit.source == node.me
-        adopts = register.pursuit.catch_up.is_revert
+        assert register.catch_up and event.record is None
+        is_own = register.catch_up.source == node.me
+        adopts = register.catch_up.action.is_revert
         reason = OUTVOTED if adopts else REPLACED
         node.ledger.lose_carried(register.index, event.version if is_own else -1, reason)
         register.chain = Chain(event.version, event.state_digest)
         register.newest_seen = event.version
-        register.pursuit = None
+        register.catch_up = None
         register.failures = 0
-        if register.distrusted:
-            register.distrusted = False
+        if register.is_corrupt:
+            register.is_corrupt = False
             register.mended_at = node.now
         what = "takes another member's state of" if adopts else "starts in"
         node.note(f"fragment {register.index}: {what} round {event.version}")

@@ -592,11 +592,11 @@ class Gossiper:
         register.chain = Chain(event.version, event.state_digest)
         register.newest_seen = event.version
         if register.installed == event.version:
-            register.handed = event.state_digest
+            register.handed_digest = event.state_digest
         if round_ is None or round_.next_version != event.version:
             # A damaged state was replaced while the outer step ran. The step's result is now our
             # state all the same, so the learner must get it.
-            register.handed = None
+            register.handed_digest = None
             self.rounds[register.index] = None
             hand_over(node, register)
             return
@@ -627,7 +627,7 @@ class Gossiper:
         node.note(f"fragment {register.index}, round {round_.round}: {sentence(event.reason)}")
         node.ledger.lose_carried(register.index, register.version, sentence(event.reason))
         round_.resume_training()
-        register.handed = None
+        register.handed_digest = None
         hand_over(node, register)
 
     def _outcome(self, round_: GossipRound) -> RoundOutcome:
@@ -654,7 +654,7 @@ class Gossiper:
 
 def has_valid_state(register: FragmentProgress) -> bool:
     """Whether the fragment has a valid state, without which its round is suspended."""
-    return register.chain is not None and not (register.busy or register.distrusted)
+    return register.chain is not None and not (register.busy or register.is_corrupt)
 
 
 def _is_left_behind(

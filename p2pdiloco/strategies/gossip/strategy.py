@@ -249,6 +249,6 @@ class GossipStrategy(Strategy):
         for register in state.registers:
             learner.lose_pending(state, register.index, register.installed, learner.LEARNER_DIED)
             register.installed = None
-            register.handed = None
+            register.handed_digest = None
             register.steps = 0
         self.gossiper.learner_stopped()

@@ -39,7 +39,7 @@ def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> 
     reason = contributor.reason_not_to_join(node, register, sender, opened)
     if running and running.upstream != sender and not node.elections.is_turn_of(sender, round_id):
         reason = reason or f"already running {running.id}"
-    if reason or register.pursuit:
+    if reason or register.catch_up:
         contributor.decline(node, sender, round_id, reason or "fetching a newer version")
         return
     rounds.give_up(register, f"{short_id(sender)} has opened it anew")

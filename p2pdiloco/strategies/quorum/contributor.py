@@ -163,7 +163,7 @@ def _reason_not_to_trust(node: QuorumState, register: QuorumRegister, sender: Pe
     """Returns why the sender, or our own state of the fragment, cannot be trusted now."""
     if not node.is_trusted(sender):
         return "taken to be faulty" if sender in node.faulty else "banned for invalid data"
-    if register.distrusted:
+    if register.is_corrupt:
         return "its own state is being replaced"
     is_on_trial = register.index in node.trial.fragments
     return "checking what a member trained alone" if is_on_trial else None
@@ -336,7 +336,7 @@ def learner_stopped(node: QuorumState, reason: str) -> None:
         if offer and not register.offer and offer.round.version > register.version:
             decline(node, offer.synchronizer, offer.round, DeclineReason.DIED)
         register.installed = None
-        register.handed = None
+        register.handed_digest = None
         register.steps = 0
 
 
@@ -356,8 +356,8 @@ def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
         # An earlier install was still under way when we skipped one, as after a fork. The learner
         # therefore lacks the state that the skip assumed, and is given the head again.
         register.has_skipped_install = False
-        register.handed = None
-        if not register.pursuit:
+        register.handed_digest = None
+        if not register.catch_up:
             hand_over(node, register)
     prepare_if_possible(node, register)
 

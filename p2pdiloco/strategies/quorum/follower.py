@@ -75,7 +75,7 @@ class Follower(StateFetcher):
     def _revert(self, register: QuorumRegister, revert: Revert) -> None:
         """Stops using the fragment's state, and looks for one that may replace it."""
         register.revert = revert
-        self._distrust(register)
+        self._mark_corrupt(register)
         register.asked = None
         # We ask the rival on trial, or the peer that sealed the final model, or else our own disk.
         self.ask(register, self.check.rivals.on_trial or self.node.end.sealed_by or self.node.me)
@@ -108,7 +108,7 @@ class Follower(StateFetcher):
         match verdict:
             case Verdict.KNOWN:
                 return
-            case Verdict.EXTENDS if not register.distrusted:
+            case Verdict.EXTENDS if not register.is_corrupt:
                 self._extend(register, sender, record, is_streamed)
             case Verdict.LIGHTER:
                 node.refuse("a record of an older version or a lighter lineage")
@@ -122,7 +122,7 @@ class Follower(StateFetcher):
         """Begins to apply a record that follows our head, if we may follow it."""
         chain = register.chain
         assert chain
-        if register.pursuit:
+        if register.catch_up:
             return
         if record.tokens_total != chain.tokens_total + record.tokens:
             raise PeerError(f"tokens_total of {record.version} does not add up")
@@ -198,7 +198,7 @@ class Follower(StateFetcher):
         if register.asked != event.peer:
             return
         register.asked = None
-        if register.pursuit:
+        if register.catch_up:
             return
         try:
             check_links(
@@ -268,7 +268,7 @@ class Follower(StateFetcher):
                 node.config.genesis_digests[register.index],
                 register.index,
                 replay=self.may_replay(register),
-                distrusted=register.distrusted,
+                is_corrupt=register.is_corrupt,
                 begun=event.begun,
                 held=event.held,
             )
@@ -310,7 +310,7 @@ class Follower(StateFetcher):
         chain = register.chain
         if not chain or register.asked_after <= max(0, chain.version - RECORDS_KEPT):
             return False
-        is_behind = chain.common_version(page.records) == chain.version and not register.distrusted
+        is_behind = chain.common_version(page.records) == chain.version and not register.is_corrupt
         return (
             not is_behind and unwitnessed_work.credible_snapshots(self.node, page) != page.snapshots
         )
@@ -350,8 +350,8 @@ class Follower(StateFetcher):
             stream_s=stream_s,
         )
         common = register.chain.common_version(lineage) if register.chain else None
-        register.pursuit = PendingCatchUp(catch_up, lineage, source, common)
-        self.changes.before_catch_up(register, register.pursuit)
+        register.catch_up = PendingCatchUp(catch_up, lineage, source, common)
+        self.changes.before_catch_up(register, register.catch_up)
         self.synchronizer.give_up(register, "a newer version is being fetched")
         self.node.do(catch_up)
 
@@ -383,11 +383,11 @@ class Follower(StateFetcher):
         """Records one step of a catch-up. After the last step, the learner gets the new version."""
         node = self.node
         register = node.registers[event.fragment]
-        pursuit = register.pursuit
-        assert pursuit, f"fragment {event.fragment} was not being caught up"
+        pending = register.catch_up
+        assert pending, f"fragment {event.fragment} was not being caught up"
         # A step without a record has loaded the snapshot.
         if event.record is None:
-            self._adopt(register, pursuit, event.version)
+            self._adopt(register, pending, event.version)
         else:
             assert register.chain
             register.chain.append(event.record)
@@ -395,39 +395,39 @@ class Follower(StateFetcher):
             contributor.version_reached(node, register)
             remember(node, event.record, None)
             node.elections.timed_out.forgive(node.keyring.member_of(event.record.synchronizer))
-            if pursuit.is_news:
-                self.synchronizer.announcer.announce(event.record, pursuit.source)
-            if pursuit.catch_up.snapshot is None and pursuit.target - event.version < AUDITED_LAG:
-                self.auditor.merge_applied(register, event.record, pursuit.is_news, event.cosine)
+            if pending.is_news:
+                self.synchronizer.announcer.announce(event.record, pending.source)
+            if pending.action.snapshot is None and pending.target - event.version < AUDITED_LAG:
+                self.auditor.merge_applied(register, event.record, pending.is_news, event.cosine)
         # If our own snapshot counted, we would ask forever for merges that nobody keeps.
-        if pursuit.is_progress(event.version):
+        if pending.is_progress(event.version):
             register.failures = 0
-        if event.version == pursuit.target:
-            self._finish_catch_up(register, pursuit)
+        if event.version == pending.target:
+            self._finish_catch_up(register, pending)
 
-    def _finish_catch_up(self, register: QuorumRegister, pursuit: PendingCatchUp) -> None:
+    def _finish_catch_up(self, register: QuorumRegister, pending: PendingCatchUp) -> None:
         node = self.node
-        register.pursuit = None
-        node.note(_describe_catch_up(register, pursuit))
-        node.failed_donors.forgive(pursuit.source)
-        if pursuit.catch_up.stream_s and not spreading.has_failed_lately(node, pursuit.source):
-            node.failed_spreaders.forgive(node.keyring.member_of(pursuit.source))
+        register.catch_up = None
+        node.note(_describe_catch_up(register, pending))
+        node.failed_donors.forgive(pending.source)
+        if pending.action.stream_s and not spreading.has_failed_lately(node, pending.source):
+            node.failed_spreaders.forgive(node.keyring.member_of(pending.source))
         register.due_since = None
         self.check.reached(register)
         self.changes.reached(register)
         hand_over(node, register)
 
-    def _adopt(self, register: QuorumRegister, pursuit: PendingCatchUp, version: int) -> None:
+    def _adopt(self, register: QuorumRegister, pending: PendingCatchUp, version: int) -> None:
         """Replaces our chain by the donor's, up to the snapshot that was loaded."""
         node = self.node
         before = register.chain
         genesis = node.config.genesis_digests[register.index]
-        register.chain = adopted_chain(before, pursuit.lineage, version, genesis)
-        if register.distrusted:
-            register.distrusted = False
+        register.chain = adopted_chain(before, pending.lineage, version, genesis)
+        if register.is_corrupt:
+            register.is_corrupt = False
             register.mended_at = node.now
-        if before and (pursuit.lineage or register.revert):
-            first = _first_lost(before, pursuit.lineage) if pursuit.lineage else before.base + 1
+        if before and (pending.lineage or register.revert):
+            first = _first_lost(before, pending.lineage) if pending.lineage else before.base + 1
             if first <= before.version:
                 register.fence = (0, 0)  # The old fence belonged to the lineage that we have left.
                 contributor.branch_lost(node, register, first, before.version)
@@ -437,23 +437,23 @@ class Follower(StateFetcher):
 
     def catch_up_failed(self, event: events.CatchUpFailed) -> None:
         register = self.node.registers[event.fragment]
-        if event.diverged and register.pursuit:
-            self._diverged(register, register.pursuit)
-        elif register.pursuit and register.pursuit.is_news and not register.failures:
+        if event.diverged and register.catch_up:
+            self._diverged(register, register.catch_up)
+        elif register.catch_up and register.catch_up.is_news and not register.failures:
             # The merge may have failed because it is invalid.
-            self.auditor.audit(register.pursuit.catch_up.records[0])
+            self.auditor.audit(register.catch_up.action.records[0])
         if register.fence[0] > election.term_of(register.version + 1, self.node.config.term_merges):
             register.fence = (0, 0)  # We have loaded an earlier snapshot, and got no further.
-        if register.chain and register.pursuit and register.pursuit.catch_up.snapshot:
+        if register.chain and register.catch_up and register.catch_up.action.snapshot:
             # Our tokens in later versions count as lost until those are replayed.
             self.node.ledger.lose_after(register.index, register.version, BRANCH)
         super().catch_up_failed(event)
 
-    def _distrust(self, register: QuorumRegister) -> None:
-        super()._distrust(register)
+    def _mark_corrupt(self, register: QuorumRegister) -> None:
+        super()._mark_corrupt(register)
         self.synchronizer.give_up(register, "this node's own state is being replaced")
 
-    def _diverged(self, register: QuorumRegister, pursuit: PendingCatchUp) -> None:
+    def _diverged(self, register: QuorumRegister, pending: PendingCatchUp) -> None:
         """Handles a merge that led to a different digest than its record has.
 
         We suspect our own state first. If a verified state gives a mismatch too, the record is
@@ -461,8 +461,8 @@ class Follower(StateFetcher):
         """
         node = self.node
         version = register.version + 1
-        record = next(r for r in pursuit.catch_up.records if r.version == version)
-        if record.digest == register.doubted and not register.distrusted:
+        record = next(r for r in pending.action.records if r.version == version)
+        if record.digest == register.doubted and not register.is_corrupt:
             register.disbelieved = record.digest
             node.refuse("a record of a state that its merge does not lead to", record.synchronizer)
             if node.config.is_robust:  # No dispute is sent, since every follower sees this itself.
@@ -471,7 +471,7 @@ class Follower(StateFetcher):
         else:
             register.doubted = record.digest
             node.refuse("this node's own state had diverged")
-            self._distrust(register)
+            self._mark_corrupt(register)
 
 
 def _first_lost(chain: Chain, lineage: Sequence[Record]) -> int:
@@ -480,9 +480,9 @@ def _first_lost(chain: Chain, lineage: Sequence[Record]) -> int:
     return max(chain.base + 1, lineage[0].version if common is None else common + 1)
 
 
-def _describe_catch_up(register: QuorumRegister, pursuit: PendingCatchUp) -> str:
-    records = pursuit.catch_up.records
-    snapshot = pursuit.catch_up.snapshot
+def _describe_catch_up(register: QuorumRegister, pending: PendingCatchUp) -> str:
+    records = pending.action.records
+    snapshot = pending.action.snapshot
     if snapshot is None and len(records) == 1:
         return line_of(records[0])
     start = f"a snapshot of v{snapshot.version} and " if snapshot else ""

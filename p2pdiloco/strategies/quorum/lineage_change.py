@@ -89,11 +89,11 @@ class LineageChanges:
         self._fallback = fallback
         self._revert = revert
 
-    def before_catch_up(self, register: QuorumRegister, pursuit: PendingCatchUp) -> None:
+    def before_catch_up(self, register: QuorumRegister, pending: PendingCatchUp) -> None:
         """Begins or extends a change, if this catch-up takes the fragment off its head."""
         node = self._node
         has_model = all(each.chain for each in node.registers)
-        if not (has_model and register.chain and _leaves_head(register.chain, pursuit)):
+        if not (has_model and register.chain and _leaves_head(register.chain, pending)):
             return
         if node.change is None:
             tokens = min(head.tokens_total for head in node.heads)
@@ -102,8 +102,8 @@ class LineageChanges:
             if node.config.is_robust:  # In other runs, the ledger cannot go back at a restart.
                 self._fallback.hold(self)
         node.change.has_arrived[register.index] = False
-        if pursuit.source != node.me:
-            node.change.donor = pursuit.source
+        if pending.source != node.me:
+            node.change.donor = pending.source
             node.change.is_given_up = False
 
     def reached(self, register: QuorumRegister) -> None:
@@ -124,7 +124,7 @@ class LineageChanges:
         if change is None:
             return
         lacking = (r for r in node.registers if not change.has_arrived.get(r.index))
-        if any(r.pursuit or r.revert or better_heads(node, r) for r in lacking):
+        if any(r.catch_up or r.revert or better_heads(node, r) for r in lacking):
             change.active_at = node.now
         elif not (self._needs_whole_model(change) and self._is_partial(change)):
             self._end()
@@ -140,7 +140,7 @@ class LineageChanges:
 
     def _may_still_complete(self) -> bool:
         node = self._node
-        is_moving = any(r.pursuit or r.revert for r in node.registers)
+        is_moving = any(r.catch_up or r.revert for r in node.registers)
         return is_moving or bool(node.trial.fragments or node.end.sealed_by)
 
     def _is_partial(self, change: LineageChange) -> bool:
@@ -177,14 +177,14 @@ class LineageChanges:
                 self._revert(register, 1, GIVEN_UP, RevertCause.FINAL_MODEL)
 
 
-def _leaves_head(chain: Chain, pursuit: PendingCatchUp) -> bool:
+def _leaves_head(chain: Chain, pending: PendingCatchUp) -> bool:
     """Returns whether the catch-up passes through a state that does not descend from our head."""
-    snapshot = pursuit.catch_up.snapshot
+    snapshot = pending.action.snapshot
     if snapshot is None:
         return False
     if snapshot.version <= chain.version:
         return True
-    common = chain.common_version(pursuit.lineage)
+    common = chain.common_version(pending.lineage)
     if common is None:
         # The records are too far ahead to tell, but witnessed merges are seldom lost.
         return chain.head is not None and not chain.head.witnesses

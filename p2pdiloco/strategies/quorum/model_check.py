@@ -289,7 +289,7 @@ class ModelCheck:
             self._end()
         elif self.stage is Stage.RETURNING:
             self._revert_fragments()
-        elif not any(register.pursuit for register in self._on_trial):
+        elif not any(register.catch_up for register in self._on_trial):
             self._evaluate_if_due()
 
     def _is_pointless(self, beats: bool) -> bool:
@@ -537,7 +537,7 @@ class ModelCheck:
     def _revert_fragments(self) -> None:
         """Reverts each fragment on trial to the version before its first unchecked merge."""
         for register in self._on_trial:
-            if not (register.revert or register.pursuit):
+            if not (register.revert or register.catch_up):
                 unchecked = self._trial.unchecked.values()
                 first = min(r.version for r in unchecked if r.fragment == register.index)
                 self._revert(register, first, self._progress.reason)
@@ -546,7 +546,7 @@ class ModelCheck:
         """Ends a fragment's trial if its unchecked merges are gone, or witnesses built on them."""
         trial = self._trial
         p = register.index
-        is_moving = register.pursuit or register.revert
+        is_moving = register.catch_up or register.revert
         if not is_moving and head_of(register.chain).digest not in trial.unchecked:
             del trial.heads[p]
             trial.unchecked = {key: r for key, r in trial.unchecked.items() if r.fragment != p}

@@ -75,7 +75,7 @@ class Reverts:
     def poll(self, beats: bool) -> None:
         """Begins the reverts that are needed, and ends those that have timed out."""
         node = self.node
-        for register in [r for r in self._unreviewed.values() if not r.pursuit]:
+        for register in [r for r in self._unreviewed.values() if not r.catch_up]:
             del self._unreviewed[register.index]
             version = first_false(node, register.chain.records) if register.chain else None
             if version and not node.end.sealed_by:
@@ -83,7 +83,7 @@ class Reverts:
         if not beats:
             return
         for register in node.registers:
-            if register.chain and not register.pursuit:
+            if register.chain and not register.catch_up:
                 self._check_timeout(register)
                 self._check_usurped(register, register.chain)
                 self._check_lagging(register, register.chain)
@@ -96,7 +96,7 @@ class Reverts:
             return
         for register, head in zip(node.registers, heartbeat.heads, strict=True):
             is_heavier = register.chain and register.chain.weight > head.weight
-            if is_heavier and not (register.pursuit or register.revert):
+            if is_heavier and not (register.catch_up or register.revert):
                 why = "the run has ended with another model"
                 self.begin(register, 1, why, RevertCause.FINAL_MODEL)
 
@@ -119,7 +119,7 @@ class Reverts:
         revert = register.revert
         if revert is None or revert.deadline is None:
             return
-        if any(r.pursuit and r.revert for r in node.registers):
+        if any(r.catch_up and r.revert for r in node.registers):
             revert.deadline = max(revert.deadline, node.now + REVERT_S)  # It waits for its turn.
         if node.now > revert.deadline:
             register.revert = None
@@ -205,19 +205,19 @@ class OwnerRollback:
             self._take(order)
         was_rolling_back = bool(node.rolling_back)
         for register in node.registers:
-            if register.chain and not register.pursuit:
+            if register.chain and not register.catch_up:
                 self._review(register)
         if was_rolling_back and not node.rolling_back:
             node.note(f"this node has gone back to the version in the owner's order {order.number}")
             for register in node.registers:
-                if register.chain and not register.pursuit:
+                if register.chain and not register.catch_up:
                     hand_over(node, register)
 
     def _take(self, order: Order) -> None:
         """Starts on a new rollback, and withdraws our offers to open rounds."""
         node = self.node
         self._order = order
-        self._stale = {r.index for r in node.registers if r.chain or r.pursuit}
+        self._stale = {r.index for r in node.registers if r.chain or r.catch_up}
         node.rolling_back = set(self._stale)
         node.end.forget_agreement()
         for register in node.registers:

@@ -51,7 +51,7 @@ def _is_urgent(node: QuorumState, register: QuorumRegister) -> bool:
     head = register.chain.head if register.chain else None
     if head is None or head.groups:
         return True
-    if register.pursuit and not register.pursuit.is_news:
+    if register.catch_up and not register.catch_up.is_news:
         return True
     # A slow learner misses rounds anyway.
     return not (head.tokens_of(node.me) or node.stragglers.is_slow)

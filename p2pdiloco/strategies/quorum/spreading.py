@@ -156,7 +156,7 @@ class Announcer:
         routed = self._routed.get(record.fragment)
         if routed and routed.record == record:
             return
-        catch_up = register.pursuit.catch_up if register.pursuit else None
+        catch_up = register.catch_up.action if register.catch_up else None
         is_arriving = catch_up and catch_up.stream_s and catch_up.records == (record,)
         if is_arriving or (register.chain and register.chain.head == record):
             self._routed[record.fragment] = message

@@ -148,7 +148,7 @@ class QuorumState(CoreState):
     def share_to_keep(self, register: QuorumRegister) -> float:
         """Keeps nothing unless the head builds on the state that the learner was last given."""
         head = register.chain.head if register.chain else None
-        if not self.config.keep_in_flight or not head or head.parent != register.handed:
+        if not self.config.keep_in_flight or not head or head.parent != register.handed_digest:
             return 0.0
         return self.stragglers.share_to_keep(register, head)
 

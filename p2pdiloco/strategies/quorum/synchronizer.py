@@ -189,7 +189,7 @@ class Synchronizer:
         free = [
             r
             for r in self.owned
-            if not (r.round or r.pursuit or r.distrusted or r.index in node.trial.fragments)
+            if not (r.round or r.catch_up or r.is_corrupt or r.index in node.trial.fragments)
             and node.now >= r.reopen_at
         ]
         others = node.membership.ready(node.now) if free else []

@@ -22,7 +22,7 @@ def plan_catch_up(
     fragment: int,
     *,
     replay: bool = True,
-    distrusted: bool = False,
+    is_corrupt: bool = False,
     begun: SnapshotInfo | None = None,
     held: Sequence[SnapshotInfo] = (),
 ) -> Plan | None:
@@ -32,24 +32,24 @@ def plan_catch_up(
     A node on a fork replays them from one of the snapshots that it has `held` since before the
     fork.
 
-    If the node has no such snapshot, may not `replay`, or is `distrusted`, it loads the donor's
+    If the node has no such snapshot, may not `replay`, or `is_corrupt`, it loads the donor's
     newest snapshot that a record or the spec vouches for. A snapshot whose download was `begun` is
     preferred, because a slow link would otherwise never finish one.
 
     Raises PeerError if there is no usable snapshot.
     """
     weight = records[-1].weight if records else Weight()
-    if chain and (weight < chain.weight or (weight == chain.weight and not distrusted)):
+    if chain and (weight < chain.weight or (weight == chain.weight and not is_corrupt)):
         return None
     vouched = [s for s in snapshots if _vouched(s, records, genesis_digest)]
-    if chain and not distrusted and chain.common_version(records) == chain.version:
+    if chain and not is_corrupt and chain.common_version(records) == chain.version:
         vouched = [s for s in vouched if s.version > chain.version]
         newer = tuple(r for r in records if r.version > chain.version)
         if newer[0].tokens_total != chain.tokens_total + newer[0].tokens:
             raise PeerError(f"tokens_total of {describe(newer[0])} does not add up")
         if replay or not vouched:
             return None, newer
-    elif chain and replay and not distrusted:
+    elif chain and replay and not is_corrupt:
         vouched = [s for s in held if _vouched(s, records, genesis_digest)] or vouched
     if not vouched:
         raise PeerError(

@@ -79,7 +79,7 @@ def the_learner_receives_twice(patch: pytest.MonkeyPatch) -> None:
 
     def hand_over(node: CoreState, register: FragmentProgress) -> None:
         handed(node, register)
-        register.handed = None
+        register.handed_digest = None
 
     patch.setattr(follower, "hand_over", hand_over)
 

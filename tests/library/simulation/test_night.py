@@ -156,7 +156,7 @@ def test_a_merge_that_the_owner_slept_on_displaces_none_of_the_friends_work(
 ) -> None:
     def is_under_way() -> bool:
         if is_committed:
-            return any(register.pursuit for register in friend.node.state.registers)
+            return any(register.catch_up for register in friend.node.state.registers)
         return any(r.round and len(r.round.pulled) == 2 for r in own.node.state.registers)
 
     world, own, friend = evening(run_s=80.0)

@@ -431,9 +431,9 @@ def test_a_donor_that_dies_in_the_middle_is_replaced(chunks: int) -> None:
     world.run(until=30.0)
     world.start(joiner)
     run_until(world, "the catch-up", lambda: joiner.catching_up.get(0), within_s=5.0)
-    assert joiner.node and joiner.node.state.registers[0].pursuit
+    assert joiner.node and joiner.node.state.registers[0].catch_up
     register, head = joiner.node.state.registers[0], world.node(name(0)).state.registers[0].version
-    donor = joiner.node.state.registers[0].pursuit.catch_up.donors[0]
+    donor = joiner.node.state.registers[0].catch_up.action.donors[0]
     world.run(until=world.now + chunks * CHUNK_S)
     world.crash(world.machines[donor])
     run_until(world, "the end of it", lambda: register.version >= head, within_s=5.0)
@@ -589,7 +589,7 @@ def test_a_replica_that_rots_is_healed_from_others() -> None:
     run_until(
         world,
         "the divergence",
-        lambda: victim.node and victim.node.state.registers[0].distrusted,
+        lambda: victim.node and victim.node.state.registers[0].is_corrupt,
         within_s=15.0,
     )
     finish(world)

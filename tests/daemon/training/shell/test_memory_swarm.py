@@ -217,7 +217,7 @@ def test_a_node_whose_memory_went_wrong_is_healed_before_anybody_builds_on_it(
             register = swarm.nodes[victim].node.state.registers[p]
             rot(swarm.nodes[victim].storage.replica.state(p))
             await swarm.train(10)
-            assert (register.damaged, register.distrusted) == (1, False), (p, register)
+            assert (register.damaged, register.is_corrupt) == (1, False), (p, register)
             told = [text for _, text in swarm.nodes[victim].shell.notes]
             assert any(f"fragment {p} v" in t and "damaged in memory" in t for t in told)
         await swarm.train(MINUTE)
@@ -241,7 +241,7 @@ def test_a_node_alone_heals_from_its_own_disk(tmp_path: Path, draft: RunSpec) ->
             rot(swarm.nodes[A].storage.replica.state(p))
         await swarm.train(MINUTE / 2)
         registers = swarm.nodes[A].node.state.registers
-        assert all((r.damaged, r.distrusted) == (1, False) for r in registers)
+        assert all((r.damaged, r.is_corrupt) == (1, False) for r in registers)
         assert all(a > b + 1 for a, b in zip(swarm.versions(), before, strict=True))
         assert_ledgers_add_up(swarm)
 

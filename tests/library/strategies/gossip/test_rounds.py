@@ -517,7 +517,7 @@ def test_the_first_node_takes_the_genesis_weights_and_no_others() -> None:
     assert script.do(events.RecordsFetched(BOOT, 0, (), (forged,))) == []
     script.wait(20.0)
     script.do(events.RecordsFetched(BOOT, 0, (), (events.SnapshotInfo(0, GENESIS[0]),)))
-    assert script.node.state.registers[0].pursuit
+    assert script.node.state.registers[0].catch_up
 
 
 def test_rounds_that_were_not_on_disk_are_lost_by_name_after_a_restart() -> None:

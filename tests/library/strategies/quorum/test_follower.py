@@ -408,12 +408,12 @@ def heal(script: Script, peer: PeerId, lineage: Sequence[Record] = ()) -> None:
 def test_a_state_that_diverged_is_distrusted_and_healed_by_a_snapshot() -> None:
     script = training(B, C)
     diverge(script)
-    assert register(script).distrusted
+    assert register(script).is_corrupt
     assert announce(script, C, [NEXT]) == [FetchRecords(C, 0, 0)]
     plan = catch_up(answer(script, C, [NEXT], ZERO))
     assert (plan.snapshot, plan.records) == (ZERO, (NEXT,))
     script.do(loaded(ZERO), reached(NEXT))
-    assert (register(script).distrusted, register(script).version) == (False, 1)
+    assert (register(script).is_corrupt, register(script).version) == (False, 1)
 
 
 def test_a_distrusted_state_is_not_replayed_upon() -> None:
@@ -426,7 +426,7 @@ def test_peers_that_stand_where_we_stand_heal_us_too() -> None:
     script = training(B, C)
     diverge(script)
     heal(script, C)
-    assert (register(script).distrusted, register(script).version) == (False, 0)
+    assert (register(script).is_corrupt, register(script).version) == (False, 0)
 
 
 def test_a_record_that_nobodys_state_leads_to_is_disbelieved() -> None:
@@ -435,7 +435,7 @@ def test_a_record_that_nobodys_state_leads_to_is_disbelieved() -> None:
     heal(script, C)
     diverge(script)
     assert register(script).disbelieved == NEXT.digest
-    assert not register(script).distrusted
+    assert not register(script).is_corrupt
     assert not script.node.state.is_trusted(B), "its synchronizer"
     assert script.do(committed(C, NEXT)) == []
 
@@ -512,7 +512,7 @@ def test_a_boast_does_not_keep_a_node_from_settling() -> None:
 
 def test_questions_reach_back_as_far_as_records_are_kept() -> None:
     script = training(B, version=3)
-    register(script).distrusted = True
+    register(script).is_corrupt = True
     assert announce(script, B, make_records(4)) == [FetchRecords(B, 0, max(0, 3 - RECORDS_KEPT))]
 
 
@@ -565,7 +565,7 @@ def test_a_state_damaged_in_memory_is_replaced_from_our_own_disk() -> None:
     done = script.do(reached(lineage[5]))
     assert done == [InstallFragment(0, 6), DropFallback()], "the learner may have it too"
     healed = register(script)
-    assert (healed.distrusted, healed.damaged, healed.mended_at) == (False, 1, script.now)
+    assert (healed.is_corrupt, healed.damaged, healed.mended_at) == (False, 1, script.now)
 
 
 @pytest.mark.parametrize("snapshot_at", [4, 6])

@@ -19,7 +19,7 @@ def plan(
     records: list[Record],
     *snapshots: SnapshotInfo,
     replay: bool = True,
-    distrusted: bool = False,
+    is_corrupt: bool = False,
     begun: SnapshotInfo | None = None,
     held: tuple[SnapshotInfo, ...] = (),
 ) -> Plan | None:
@@ -30,7 +30,7 @@ def plan(
         GENESIS[0],
         0,
         replay=replay,
-        distrusted=distrusted,
+        is_corrupt=is_corrupt,
         begun=begun,
         held=held,
     )
@@ -93,7 +93,7 @@ def test_a_fork_is_left_by_an_own_snapshot_from_before_it() -> None:
     assert plan(ours, RECORDS, theirs, held=held[:1]) == downloaded
     assert plan(ours, RECORDS[1:], theirs, held=held) == downloaded
     assert plan(ours, RECORDS, theirs, held=held, replay=False) == downloaded
-    assert plan(ours, RECORDS, theirs, held=held, distrusted=True) == downloaded
+    assert plan(ours, RECORDS, theirs, held=held, is_corrupt=True) == downloaded
 
 
 @pytest.mark.parametrize(
@@ -139,9 +139,9 @@ def test_older_records_of_another_lineage_go() -> None:
 
 def test_a_distrusted_state_is_replaced_by_an_equal_one_but_not_by_a_lighter() -> None:
     chain, newest = make_chain(RECORDS[:4]), snapshot(RECORDS[1])
-    assert plan(chain, RECORDS[:4], newest, distrusted=True) == (newest, tuple(RECORDS[2:4]))
-    assert plan(chain, RECORDS[:3], newest, distrusted=True) is None
-    assert plan(make_chain(), [], ZERO, distrusted=True) == (ZERO, ())
+    assert plan(chain, RECORDS[:4], newest, is_corrupt=True) == (newest, tuple(RECORDS[2:4]))
+    assert plan(chain, RECORDS[:3], newest, is_corrupt=True) is None
+    assert plan(make_chain(), [], ZERO, is_corrupt=True) == (ZERO, ())
 
 
 def test_inflated_totals_are_not_followed() -> None:

@@ -176,7 +176,7 @@ def test_damaged_memory_is_replaced_from_the_own_disk(tmp_path: Path) -> None:
         rot(swarm.nodes[A].storage.replica.state(0))
         await swarm.train(20)
         register = swarm.nodes[A].node.state.registers[0]
-        assert register.damaged == 1 and not register.distrusted
+        assert register.damaged == 1 and not register.is_corrupt
         assert abs(float(anchors(swarm)[0].mean()) - TARGET) < 0.3
         assert_ledgers_add_up(swarm)
 
