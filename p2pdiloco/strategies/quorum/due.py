@@ -72,7 +72,16 @@ def is_round_due(node: QuorumState, register: QuorumRegister, others: Heard) -> 
 def learners_progress(
     node: QuorumState, register: QuorumRegister, others: Heard
 ) -> list[LearnerProgress]:
-    """Returns the progress on our version of each learner that is stepping, including ours.
+    """Returns the progress on our version of each learner that is stepping, including ours."""
+    own = LearnerProgress(register.local_steps, register.asks_for_time, node.step_s)
+    theirs = _others_progress(node, register, others)
+    return [own, *theirs] if node.step_s > 0 else theirs
+
+
+def _others_progress(
+    node: QuorumState, register: QuorumRegister, others: Heard
+) -> list[LearnerProgress]:
+    """Returns the progress on our version of those other learners that are stepping.
 
     A member on another version counts with 0 steps, unless we are backing off from it. That way, a
     peer that announces versions and never serves them cannot block merges.
@@ -80,9 +89,6 @@ def learners_progress(
     p = register.index
     version = register.version
     learners = []
-    if node.step_s > 0:
-        steps = register.local_steps
-        learners.append(LearnerProgress(steps, register.asks_for_time, node.step_s))
     for member, beat in others:
         if beat.step_s <= 0:
             continue
@@ -143,9 +149,11 @@ def _is_due_early(node: QuorumState, register: QuorumRegister, others: Heard) ->
         return True
     speeds = [node.tokens_per_s, *(h.tokens_per_s for _, h in others)]
     is_half_resting = 2 * sum(resting_speeds) >= sum(speeds)
-    working = learners_progress(node, register, [(m, h) for m, h in others if not h.is_resting])
+    not_resting = [(m, h) for m, h in others if not h.is_resting]
     if node.learner.is_resting:
-        working = working[1:]  # Ours comes first.
+        working = _others_progress(node, register, not_resting)
+    else:
+        working = learners_progress(node, register, not_resting)
     opens = pace.window(node, register).opens
     return any(steps) and (is_half_resting or all(each.steps >= opens for each in working))
 

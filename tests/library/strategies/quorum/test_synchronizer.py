@@ -122,6 +122,23 @@ def commit(actions: list[Action]) -> Record:
 # -------------------------------------------------------------------- opening
 
 
+@pytest.mark.parametrize("has_stepped", [False, True])
+def test_a_round_waits_for_the_member_that_trains_while_our_learner_rests(
+    has_stepped: bool,
+) -> None:
+    script = mine(B)
+    script.now += 1.0
+    script.beat(B, tokens_per_s=1000.0)
+    if has_stepped:
+        step(script)
+    script.do(events.LoopEnded())
+    for steps in (1, H):
+        assert not script.node.state.registers[0].round
+        script.now += 1.0
+        script.beat(B, local_steps=(steps, steps), tokens_per_s=1000.0)
+    assert round_of(script)
+
+
 def test_the_first_rounds_are_staggered_over_the_period() -> None:
     script = mine(B)
     opened_at = {}
