@@ -16,9 +16,9 @@ SHARD_BLOCKS = 4096
 In a full shard each has about 500 tokens; in a small one some are empty.
 """
 BEGUN_KEPT = 64
-"""The number of recently begun spans that a learner remembers.
+"""The number of recently begun spans that both a learner and its node's `Dealer` remember.
 
-It skips them in a new assignment, which may have been made before it reported them.
+The learner skips them in a new assignment, which may have been made before it reported them.
 """
 
 Span = tuple[int, int]
@@ -69,7 +69,7 @@ class Spans:
         if start < stop:
             i = bisect_left(self._edges, start)
             j = bisect_right(self._edges, stop)
-            self._edges[i:j] = [start][i % 2 :] + [stop][j % 2 :]
+            self._edges[i:j] = _edge_if_outside(start, i) + _edge_if_outside(stop, j)
 
     def around(self, number: int) -> Span:
         """Returns the span that contains this number, which must be in the set."""
@@ -82,7 +82,7 @@ class Spans:
             return []
         i = bisect_right(self._edges, start)
         j = bisect_left(self._edges, stop)
-        edges = [start][i % 2 :] + self._edges[i:j] + [stop][j % 2 :]
+        edges = _edge_if_outside(start, i) + self._edges[i:j] + _edge_if_outside(stop, j)
         return list(zip(edges[::2], edges[1::2], strict=True))
 
     def outside(self, spans: Iterable[Span]) -> list[Span]:
@@ -95,6 +95,14 @@ class Spans:
         while len(self) > num_spans:
             i = min(range(1, len(edges) - 1, 2), key=lambda i: edges[i + 1] - edges[i])
             del edges[i : i + 2]
+
+
+def _edge_if_outside(number: int, num_edges_before: int) -> list[int]:
+    """Returns the number as a new edge, unless it lies within a span.
+
+    Edges alternate between starts and stops, so it does if an odd number of them come before it.
+    """
+    return [] if num_edges_before % 2 else [number]
 
 
 def size_of(spans: Iterable[Span]) -> int:

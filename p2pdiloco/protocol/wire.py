@@ -7,7 +7,8 @@ authenticates that. Tensors never travel in messages.
 Every node sends a `Heartbeat` periodically. In a round, the synchronizer sends `RoundOpened`, each
 member answers with `ContributionReady` or `RoundDeclined`, and `Committed` announces the merge. A
 two-stage merge adds `GroupOpened`, which goes to the aggregator of each group. Runs that gossip
-send `Mixing` instead. `Ordered` passes on the owner's orders.
+send `Mixing` instead. `Disputed` reports a merge that an audit has found false, `Ordered` passes on
+the owner's orders, and `Left` says that a node is leaving.
 
 A field that is usually empty is `OMITTED_IF_EMPTY`, because its name would cost bandwidth.
 The type `Seconds` also serves for rates, as any bounded number that is not negative.
@@ -65,13 +66,6 @@ SIGHTINGS_MAX = 64
 """With this many sightings per heartbeat, each of 1,000 members is named within seconds."""
 FRAGMENTS_MAX = 400
 """The most fragments of a run, whose heads and counters must fit into a heartbeat."""
-ROWS_MAX = 96
-"""The most sequences that a rollout worker generates at once. Below this, its memory decides.
-
-More rows would need ever larger steps to fill them.
-"""
-HELD_MAX = 4096
-"""The most turns in one RL report, which exceeds a step's trajectories on any one worker."""
 NAME_CHARS_MAX = 64
 ORDERS_AT_ONCE = 64
 """The most orders in one message."""
@@ -177,6 +171,7 @@ class Speed(NamedTuple):
 class Heartbeat:
     """A node's periodic report of its own state, and of the peers that it has heard of."""
 
+    # What every heartbeat must state.
     run_id: Annotated[str, Field(max_length=64)]
     protocol_version: Count
     incarnation: Count
@@ -192,19 +187,11 @@ class Heartbeat:
     tokens_per_s: Seconds
     """The speed of the sender's last steps, with which rounds are planned. People see `speed`."""
     local_steps: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)]
-    """For each fragment, the inner steps since the sender's learner last received it.
-
-    This is the metadata of Decoupled DiLoCo (1.3).
-    """
+    """For each fragment, the inner steps since the sender's learner last received it."""
     heads: Annotated[tuple[_ShortHead, ...], Field(max_length=FRAGMENTS_MAX)]
     sightings: Annotated[tuple[Sighting, ...], Field(max_length=SIGHTINGS_MAX)]
-    attempts: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)] = ()
-    """For each fragment, the highest attempt seen in the term of its next version.
 
-    A term is a synchronizer's turn to make some versions, and an attempt is one election within it.
-    """
-    asks_for_time: Annotated[tuple[FragmentIndex, ...], Field(max_length=FRAGMENTS_MAX)] = ()
-    """In a paced run, the fragments whose merge would now disturb the sender's other work."""
+    # Who the sender is.
     kind: Literal["heartbeat"] = "heartbeat"
     is_owner: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender says that it is the owner's node. Nothing is trusted for that alone."""
@@ -212,63 +199,84 @@ class Heartbeat:
     """Whether the sender trains, or is about to. Otherwise it only follows the merges."""
     wants_credit: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender agrees that a model card lists its name."""
+
+    # Its learner.
+    is_loading: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender fetches the model, or starts its learner."""
+    is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender could step. It says so only where others may wait for it."""
+    is_scoring: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender's learner is evaluating, or has just finished that."""
+    is_resting: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender has trained its share, or ended its loop."""
+    speed: Annotated[Speed | None, OMITTED_IF_EMPTY] = None
+    """The sender's speed, while its learner is stepping."""
+    least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """The steps per update that suit the sender's learner, if more than one; see `BatchRule`."""
+    shares_cores: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether merges hold up the sender's learner; see `CpuBudget`."""
+    gradient_norm: Annotated[float, Field(ge=0, le=GRADIENT_NORM_MAX), OMITTED_IF_EMPTY] = 0.0
+    """The norm of the sender's last gradients on its own data; see `learning/steering.py`."""
+
+    # Its rounds.
+    attempts: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)] = ()
+    """For each fragment, the highest attempt seen in the term of its next version.
+
+    A term is a synchronizer's turn to make some versions, and an attempt is one election within it.
+    """
+    asks_for_time: Annotated[tuple[FragmentIndex, ...], Field(max_length=FRAGMENTS_MAX)] = ()
+    """In a paced run, the fragments whose merge would now disturb the sender's other work."""
+    tallies: Annotated[
+        tuple[tuple[Count, Count], ...], Field(max_length=TALLIES_MAX), OMITTED_IF_EMPTY
+    ] = ()
+    """A sample of the members' token counts; see `Tally`."""
+
+    # Its data.
+    reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
+    """The sender's report on the training data, in a run that divides it among the members."""
+    data_size: Annotated[DataSize | None, OMITTED_IF_EMPTY] = None
+    """The size of the sender's own data; see `presence/attendance.py`."""
+    batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """A digest of an attached script's first batches."""
+
+    # The owner's orders, and the waits for members.
     orders: Annotated[tuple[Count, Count] | None, OMITTED_IF_EMPTY] = None
     """The length and checksum of the sender's log of orders."""
+    awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender waits for the common start of its run."""
+    waits: Annotated[
+        tuple[tuple[Count, Count], ...], Field(max_length=ROSTER_MAX), OMITTED_IF_EMPTY
+    ] = ()
+    """The tag of each absent member's invite, and the seconds left to wait; see `Attendance`."""
+
+    # The defences against faulty members.
     suspicions: Annotated[
         tuple[Suspicion, ...], Field(max_length=SUSPICIONS_MAX), OMITTED_IF_EMPTY
     ] = ()
     proofs: Annotated[tuple[Count, ...], Field(max_length=PROOFS_MAX), OMITTED_IF_EMPTY] = ()
     """The members that the sender can prove faulty; see `tag_of_peer`."""
+    is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender is checking unwitnessed work. Its heads are those that it has checked."""
+    refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender has lately refused some unwitnessed work."""
+
+    # The end of the run; see `ending.py`.
     is_ending: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender has stopped its learner for the end of the run."""
-    is_sealed: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender is the owner's node, and its heads are the final model."""
-    last_order: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """The number of the sender's newest order, if it `is_sealed`."""
     is_drained: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is ready to end with its heads."""
     is_confirmed: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender has seen another node ready to end with the same heads."""
-    tallies: Annotated[
-        tuple[tuple[Count, Count], ...], Field(max_length=TALLIES_MAX), OMITTED_IF_EMPTY
-    ] = ()
-    """A sample of the members' token counts; see `Tally`."""
-    reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
-    """The sender's report on the training data, in a run that divides it among the members."""
-    batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """A digest of an attached script's first batches."""
-    is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender is checking unwitnessed work. Its heads are those that it has checked."""
-    is_scoring: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender's learner is evaluating, or has just finished that."""
-    is_resting: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender has trained its share, or ended its loop."""
-    awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender waits for the common start of its run."""
-    is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender could step. It says so only where others may wait for it."""
-    refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender has lately refused some unwitnessed work."""
-    least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """The steps per update that suit the sender's learner, if more than one; see `BatchRule`."""
-    shares_cores: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether merges hold up the sender's learner; see `CpuBudget`."""
-    data_size: Annotated[DataSize | None, OMITTED_IF_EMPTY] = None
-    """The size of the sender's own data; see `presence/attendance.py`."""
-    waits: Annotated[
-        tuple[tuple[Count, Count], ...], Field(max_length=ROSTER_MAX), OMITTED_IF_EMPTY
-    ] = ()
-    """The tag of each absent member's invite, and the seconds left to wait; see `Attendance`."""
-    speed: Annotated[Speed | None, OMITTED_IF_EMPTY] = None
-    """The sender's speed, while its learner is stepping."""
-    is_loading: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender fetches the model, or starts its learner."""
-    gradient_norm: Annotated[float, Field(ge=0, le=GRADIENT_NORM_MAX), OMITTED_IF_EMPTY] = 0.0
-    """The norm of the sender's last gradients on its own data; see `learning/steering.py`."""
+    is_sealed: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender is the owner's node, and its heads are the final model."""
+    last_order: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """The number of the sender's newest order, if it `is_sealed`."""
+
+    # RL runs.
     learning_speed: Annotated[Seconds, OMITTED_IF_EMPTY] = 0.0
-    """In an RL run, the tokens that the sender learns from in a second; see `learning/speed.py`."""
+    """The tokens that the sender learns from in a second; see `learning/speed.py`."""
     is_behind: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """In an RL run, whether the sender's learner is still busy with an earlier version."""
+    """Whether the sender's learner is still busy with an earlier version."""
 
     @property
     def number(self) -> tuple[int, int]:

@@ -5,7 +5,6 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from p2pdiloco import registry
-from p2pdiloco.protocol.wire import HELD_MAX
 from p2pdiloco.spec.section import Section
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
@@ -13,6 +12,13 @@ TRAJECTORY_TOKENS_MAX = 1 << 16
 
 The task `rl` checks `data.sequence_length` against this.
 """
+ROWS_MAX = 96
+"""The most sequences that a rollout worker generates at once. Below this, its memory decides.
+
+More rows would need ever larger steps to fill them.
+"""
+HELD_MAX = 4096
+"""The most turns in one RL report, which exceeds a step's trajectories on any one worker."""
 GROWING_GROUPS = 12
 """A step that grows with the group has a multiple of this many prompts."""
 

@@ -29,7 +29,6 @@ from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.models.sharing import view_of, with_own_weights
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.recipes.drafts import for_rl
 from p2pdiloco.rollout.backend import Backend
@@ -39,6 +38,7 @@ from p2pdiloco.rollout.request import Request
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.spec.rl import ROWS_MAX
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.wire import HELD_MAX
+from p2pdiloco.spec.rl import HELD_MAX
 
 SHARED = PeerId("")
 """The assignee of the tasks that a dispatcher places."""

@@ -15,8 +15,8 @@ from guessing_model import taught_digits
 from benchmarks.harness.launchers import shared_forkserver
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec.rl import ROWS_MAX
 from p2pdiloco.tasks.rl.checks import check_shape
 from p2pdiloco.tasks.rl.dispatch.turns import Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import unpack

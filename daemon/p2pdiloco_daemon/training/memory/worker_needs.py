@@ -27,8 +27,8 @@ from p2pdiloco.models.memory.fit import (
     state_bytes,
 )
 from p2pdiloco.models.memory.ladder import plan_fit, smallest_fit
-from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.rl import ROWS_MAX
 from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM
 from p2pdiloco_daemon.training.workload_needs import workload_needs
 

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.wire import ROWS_MAX
+from p2pdiloco.spec.rl import ROWS_MAX
 from p2pdiloco.tasks.rl.dispatch.concurrency import ConcurrencyLimit
 from p2pdiloco.tasks.rl.dispatch.turns import Load
 

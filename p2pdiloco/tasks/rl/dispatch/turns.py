@@ -16,7 +16,7 @@ from typing import Annotated
 from pydantic import Field
 
 from p2pdiloco.protocol.ids import Count, PeerId, Seconds
-from p2pdiloco.protocol.wire import HELD_MAX
+from p2pdiloco.spec.rl import HELD_MAX
 from p2pdiloco.tasks.rl.assignment import index_of, trajectory_of
 
 TOKENS_MAX = 1 << 24

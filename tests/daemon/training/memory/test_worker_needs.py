@@ -18,7 +18,6 @@ from p2pdiloco.models.memory.fit import (
     learner_bytes,
     state_bytes,
 )
-from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.spec import (
     AdapterSpec,
@@ -32,6 +31,7 @@ from p2pdiloco.spec import (
     SyncSpec,
     TensorLayout,
 )
+from p2pdiloco.spec.rl import ROWS_MAX
 from p2pdiloco_daemon.member.node_options import NodeOptions
 from p2pdiloco_daemon.member.option_checks import require_suitable
 from p2pdiloco_daemon.member.options import JoinOptions

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.wire import ROWS_MAX
+from p2pdiloco.spec.rl import ROWS_MAX
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, Step, TurnId
 from p2pdiloco.tasks.rl.episode_buffer import Grown, grown
 from p2pdiloco_daemon.training.rl.worker.interface import Played, Worker, WorkerLoad

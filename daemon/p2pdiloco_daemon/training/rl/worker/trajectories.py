@@ -15,7 +15,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from itertools import count
 
-from p2pdiloco.protocol.wire import HELD_MAX, ROWS_MAX
+from p2pdiloco.spec.rl import HELD_MAX, ROWS_MAX
 from p2pdiloco.tasks.rl.dispatch.placement import QUEUED_PER_ROW
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX

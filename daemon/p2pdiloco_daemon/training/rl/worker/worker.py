@@ -20,8 +20,8 @@ from p2pdiloco.export.decoding import Decoding
 from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.paging import pieces
-from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.rl import ROWS_MAX
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.child_thread import ThreadHost
 from p2pdiloco_daemon.system.processes.diagnostics import CRASH_LOOP_DEATHS, Death

@@ -28,10 +28,10 @@ from transformers import PreTrainedModel
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.presets import trained_parameters
-from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.rollout.engine import Limits
 from p2pdiloco.rollout.request import Finish, QueueFull, Request, Token
 from p2pdiloco.spec import AdapterSpec
+from p2pdiloco.spec.rl import ROWS_MAX
 from p2pdiloco_daemon.training.rl.worker.vllm.engine import VllmEngine, require_same_policy
 from p2pdiloco_daemon.training.rl.worker.vllm.server import VllmFailed
 
