@@ -8,7 +8,7 @@ from p2pdiloco.protocol.signed.credentials import Credential, Grant
 from p2pdiloco.protocol.suspicion import Finding, Suspicion
 from p2pdiloco.protocol.wire import Sighting
 from p2pdiloco.strategies.quorum.election import draw_places
-from tests.support.protocol_builders import B, C, D, Script, make_heartbeat, make_node
+from tests.support.protocol_builders import OWNER_KEY, B, C, D, Script, make_heartbeat, make_node
 
 X, Y = "1" * 64, "2" * 64
 
@@ -29,6 +29,18 @@ def test_a_key_changes_its_invite_only_for_one_that_lasts_longer() -> None:
         invites.append(script.node.state.keyring.invite_of(B))
 
     assert invites == [X, X, Y, Y]
+
+
+def test_only_the_owners_credential_makes_the_owner_count_as_a_member() -> None:
+    script = Script(make_node())
+    keyring = script.node.state.keyring
+    owners = credential(C, OWNER_KEY)
+    script.do(events.PeersFound((C,), (owners,)))
+
+    speak(script, credential(B, keyring.invite_of(keyring.me)), is_owner=True)
+    assert not keyring.has_several_invites
+    speak(script, owners, is_owner=True)
+    assert keyring.has_several_invites
 
 
 def test_a_key_without_a_credential_is_neither_heard_nor_elected() -> None:
