@@ -293,7 +293,7 @@ class CoreState:
     def is_ready(self) -> bool:
         """Whether this node holds every fragment and takes part in rounds.
 
-        Its learner may still be starting. The functions of `learning/learner.py` tell that.
+        Its learner may still be starting; see `is_loading` in `learning/learner.py`.
         """
         if not self._has_every_fragment:
             self._has_every_fragment = all(r.chain for r in self.registers)
@@ -312,7 +312,7 @@ class CoreState:
 
     @property
     def ready_peers(self) -> list[PeerId]:
-        """The other live members that are ready, sorted. This scans the whole view."""
+        """The other live members that are ready, sorted. This scans all members."""
         return [m.peer for m in self.membership.alive(self.now) if m.ready]
 
     @property
@@ -320,13 +320,13 @@ class CoreState:
         """Whether the ready peers and this node together are fewer than a merge needs.
 
         This node counts even while it is not ready, so a caller that is about to merge or mix
-        checks `is_ready` too. This scans the whole view.
+        checks `is_ready` too. This scans all members.
         """
         return self.keyring.count_members(self.ready_peers) + 1 < self.config.times.quorum
 
     @property
     def num_learners(self) -> int:
-        """The number of nodes that train or soon may, at least 1. This scans the whole view."""
+        """The number of nodes that train or soon may, at least 1. This scans all members."""
         others = sum(map(self._may_train, self.membership.members.values()))
         return max(1, self.has_learner + others)
 
@@ -343,11 +343,11 @@ class CoreState:
         return self.membership.is_alive(peer, self.now)
 
     def is_trusted(self, peer: PeerId) -> bool:
-        """Returns whether the peer is neither banned nor flagged as faulty."""
+        """Returns whether the peer is neither banned by us nor flagged by the swarm."""
         return self.bans.over(peer, self.now) and (peer not in self.faulty or peer == self.me)
 
     def is_revoked(self, peer: PeerId) -> bool:
-        """Returns whether an order bans this very key. The shell refuses revoked invites."""
+        """Returns whether the owner has revoked this key. The shell refuses revoked invites."""
         return self.orders.revocation_of(peer) is not None
 
     def uplink_of(self, peer: PeerId) -> float:

@@ -547,7 +547,7 @@ def _out_of_bounds(world: Runtime, machine: Machine, state: CoreState) -> str | 
         ("pending catch-ups", num_busy, 2 * CATCH_UPS_MAX),
         ("rounds remembered", len(state.rounds), ROUNDS_KEPT),
         ("members", len(state.membership.members), len(world.machines) - 1),
-        ("strikes", len(state.bans), PAUSES_MAX),
+        ("bans", len(state.bans), PAUSES_MAX),
         ("peers in backoff", len(state.failed_donors), PAUSES_MAX),
         ("refusals", len(state.refusals), REFUSALS_KEPT + 1),
         ("outer gradients", len(machine.shelf), len(machine.replica)),

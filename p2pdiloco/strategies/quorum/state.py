@@ -27,7 +27,7 @@ from p2pdiloco.strategies.quorum.stragglers import StragglerPolicy, UnweightedPo
 from p2pdiloco.strategies.quorum.trust import OpenTrust, trust_of
 
 SYNCS_KEPT = 9
-"""The plan rests on the median of this many sync times, which a failed round does not move."""
+"""The plan rests on the median duration of this many merges, which one outlier does not move."""
 REFUSED_S = 60.0
 """After a failed check, a member's unwitnessed work is refused for this long, doubled each time."""
 SPREADER_PAUSE_MAX_S = 3600.0
@@ -56,7 +56,7 @@ class QuorumState(CoreState):
 
     # Kept by `planner.py`.
     syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=SYNCS_KEPT))
-    """The durations of the last merges, from our invitation until we held the result."""
+    """The durations of the last merges, from hearing of the round until we held the result."""
     too_slow_since: float = inf
     """Since when our uplink has been too slow for the rounds; infinite while it is not."""
     alone_since: float = inf
@@ -64,7 +64,7 @@ class QuorumState(CoreState):
 
     # Kept by `contributor.py`.
     launch_seen_at: float = -inf
-    """When a synchronizer last invited us to a new version of any fragment."""
+    """When we last heard of a round for a new version, so that we space our own rounds after it."""
     takes_last_step: bool = False
     """Whether the learner was resumed at the end of the run, so that it is in the last merges."""
 
@@ -142,7 +142,7 @@ class QuorumState(CoreState):
         return self.speed_caps.apply(heard) if self.keyring.has_several_invites else heard
 
     def attempt(self, register: QuorumRegister) -> int:
-        """Returns the highest attempt that we have seen at the fragment's next version."""
+        """Returns the highest attempt at electing the fragment's synchronizer that we have seen."""
         return register.attempt_in(election.term_of(register.version + 1, self.config.term_merges))
 
     def share_to_keep(self, register: QuorumRegister) -> float:

@@ -1,8 +1,8 @@
 """Decides how stragglers take part in rounds that do not wait for them.
 
-No round is lengthened for a straggler. A slow learner (`is_slow`) offers its last
-snapshot instead. Any learner keeps a share of the steps that it took while a merge was in flight.
-Fixed rounds have no plan, and so count no learner as slow.
+No round is lengthened for a straggler. A slow learner (`is_slow`) offers its last snapshot instead.
+Any learner keeps a share of the steps that it took while a merge was in flight. Fixed rounds have
+no plan, and so count no learner as slow.
 """
 
 from p2pdiloco.planning import scaling
