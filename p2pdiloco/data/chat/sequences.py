@@ -36,6 +36,8 @@ _PROBE = "5172640938"
 _CALL_ID = "123456789"
 _SYSTEM: Message = {"role": "system", "content": "Answer."}
 _QUESTION: Message = {"role": "user", "content": "?"}
+_NEXT_QUESTION: Message = {"role": "user", "content": "??"}
+"""It differs from the first, since templates may find the last question by comparing messages."""
 _CALL: Message = {
     "role": "assistant",
     "content": "",
@@ -109,8 +111,8 @@ class ChatSequencer:
         has_calls = any(message.get("tool_calls") for message in conversation.messages)
         kind = has_system, has_calls, bool(conversation.tools)
         if kind not in self._known_stable:
-            exchange = [_QUESTION, *([_CALL, _RESULT] if has_calls else []), _ANSWER]
-            messages = [_SYSTEM] * has_system + exchange * 2
+            reply = [_CALL, _RESULT, _ANSWER] if has_calls else [_ANSWER]
+            messages = [_SYSTEM] * has_system + [_QUESTION, *reply, _NEXT_QUESTION, *reply]
             test_chat = Conversation(messages, "", conversation.tools)
             self._known_stable[kind] = self._begins_with_prompts(test_chat)
         return self._known_stable[kind]

@@ -29,7 +29,16 @@ from p2pdiloco.export.prompt_check import require_same_prompts
 from p2pdiloco.spec import DataSpec
 
 SYSTEM: Row = {"role": "system", "content": "Be brief."}
-USUAL = ("qwen3", "qwen3_5_think", "deepseek_r1_distill", "gptoss", "gemma4", "glm4_7", "mistral")
+USUAL = (
+    "qwen3",
+    "qwen3_5_think",
+    "deepseek_r1_distill",
+    "gptoss",
+    "gemma4",
+    "glm4_7",
+    "mistral",
+    "mistral_nemo",
+)
 
 
 def learnt(trained: Trained) -> str:
