@@ -21,6 +21,7 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 
@@ -92,4 +93,4 @@ def with_settings(draft: Mapping[str, Any], settings: Mapping[str, Any]) -> RunS
     for path, value in settings.items():
         table, key = path.split(".")
         tree.setdefault(table, {})[key] = tuple(value) if isinstance(value, list) else value
-    return with_defaults(RunSpec(**tree))
+    return with_defaults(RunSpec.model_validate(tree, context=AWAITS_RECIPE))
