@@ -105,7 +105,8 @@ class OpenNode:
     def limit_writes(self, bytes_per_day: int | None, num_shares: float = 1.0) -> None:
         """Sets the node's write budget, and shows what a crash can then lose.
 
-        `num_shares` is the sum of the shares of all the files that this node writes.
+        Each kind of file may take a fixed share of the disk's `write_limit`. `num_shares` is the
+        sum of those shares on this node, by which the budget is divided so that it still holds.
         """
         disk = self.shell.storage.disk
         budget = bytes_per_day or BYTES_PER_DAY

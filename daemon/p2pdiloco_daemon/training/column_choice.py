@@ -2,6 +2,10 @@
 
 It inspects the data, and asks at the terminal where that leaves a doubt. Where nobody can be asked,
 the error has the flags that answer the questions.
+
+A choice is given as `Keys`, which are entries of the spec's [data] table, such as
+`{"prompt_column": "question", "completion_column": "answer"}`. `settled_columns` chooses them for
+text, `picture_columns` for pictures, and `with_other_tables` for further tables in the same data.
 """
 
 import asyncio
@@ -112,8 +116,9 @@ def settled_columns(
     if not (choice.is_clear or must_settle or named):
         return {}, [f"warning: {doubt_about_file(choice)}"]
     keys = choice.keys if choice.is_clear else _confirmed(choice, request, cache)
-    _require_whole(keys)
-    for key in named.keys() & keys.keys():  # Keep typed names, by which `train` finds its file.
+    _require_counterparts(keys)
+    for key in named.keys() & keys.keys():
+        # Keep the owner's spelling, by which a repeated `train` recognizes its spec file.
         if names_under(key, named) == names_under(key, keys):
             keys[key] = named[key]
     if not names_in(keys):
@@ -241,7 +246,7 @@ def _not_found(names: list[str], choice: ColumnChoice) -> str:
     return problem
 
 
-def _require_whole(keys: Keys) -> None:
+def _require_counterparts(keys: Keys) -> None:
     """Raises UserError if a column lacks its counterpart, such as a prompt without a completion."""
     if ("chosen_column" in keys) != ("rejected_column" in keys):
         raise UserError("--chosen-column and --rejected-column belong together; give both")
@@ -338,6 +343,8 @@ def _ask_for_columns(choice: ColumnChoice) -> Keys:
     question = "Which is the answer?"
     if may_be_text:
         question += f' "{_NONE}" learns the input as plain text.'
+    # The default answer is the last guessed column that is not an input. Several inputs need an
+    # answer, so any other column of the table may then be the default.
     likely = names[::-1] if may_be_text else [*names[::-1], *reversed(choice.examples)]
     answers = _ask_which(question, likely, choice, inputs, may_be_none=may_be_text)
     if answers:

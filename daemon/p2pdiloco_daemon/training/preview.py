@@ -92,7 +92,8 @@ def what_is_trained(spec: RunSpec) -> str:
 def reading_rows(preview: Preview, files: DataReport) -> dict[str, str]:
     """Returns by label what the model reads and learns, and what it does not see.
 
-    Where the reader has interpreted the rows, they also say how, and show the whole example.
+    If rows were changed or lost nested fields as they were read, the result also lists the changes,
+    and shows the whole example.
     """
     rows = {
         "reads": preview.what_is_read(files),

@@ -1,13 +1,14 @@
 """The one result of a finished run: its chosen weights, its scores, and what it has forgotten.
 
-The owner's node signs it, and each member fetches it (`member/result_fetch.py`). Every member gets
-all of it, so it has no sample from the data, and no score on anybody's own data.
+The chosen weights are the owner's best model or its average, and may differ from the final model.
+The owner's node signs the result, and each member fetches it (`member/result_fetch.py`). Every
+member gets all of it, so it has no sample from the data, and no score on anybody's own data.
 
 DIR/fragments/result.json        the signed result
 DIR/fragments/result-N.weights   on a member, fragment N's chosen values, unless they are the final
 
-The weights are written first, so a result that is there is whole. The owner has the chosen weights
-anyway, as its best model or its average. All access to those files blocks.
+The weights are written first, so a stored result always has them. The owner needs no such copy.
+All access to those files blocks.
 """
 
 import hashlib
@@ -57,7 +58,7 @@ class Result(BaseModel, frozen=True):
 
     run_id: str
     end: tuple[str, ...]
-    """The digest of each fragment's head in the final model. A run that is extended has another."""
+    """The digest of each fragment's head in the final model. They change if the run is extended."""
     weights: tuple[str, ...] = ()
     """The `payload_digest` of each fragment's chosen values, unless those are the final model's."""
     num_merges: int

@@ -1,4 +1,9 @@
-"""Reads what a training script passes to TRL's trainer, without running the script."""
+"""Reads what a training script passes to TRL's trainer, without running the script.
+
+`Script` finds the arguments of `GRPOTrainer` and `GRPOConfig` in the syntax tree. `Script.literal`
+reads one that is written out, such as `reward_weights=[1.0, 0.5]`. `Script.value_of` evaluates one
+that names the script's own functions, such as `reward_funcs=[accuracy]`.
+"""
 
 import ast
 from collections import Counter
@@ -10,6 +15,7 @@ FOLLOWED = ("reward_funcs", "reward_weights", "tools", "environment_factory")
 _ASSIGNED = ("reward_weights", "chat_template_kwargs", "chat_template")
 """The attributes that scripts also set after the call, on TRL's settings or on the tokenizer."""
 _CHANGING = ("append", "extend", "insert", "pop", "remove", "update", "setdefault")
+"""The methods that change a list or a dict, whose name is then not a constant."""
 _DEPTH_MAX = 8
 """Constants are followed this deep, since they may refer to each other in a circle."""
 
@@ -104,6 +110,7 @@ def _constants_in(tree: ast.Module) -> dict[str, ast.expr]:
 
 
 def _passed_by(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
+    """Yields the name and expression of each setting that this call or assignment gives to TRL."""
     match node:
         case ast.Assign([ast.Attribute(_, key)], value) if key in _ASSIGNED:
             yield key, value
@@ -126,10 +133,11 @@ def _evaluate(value: ast.expr, scope: ast.stmt, names: dict[str, Any]) -> Any:
     inside = list(ast.walk(value))
     for name in sorted({node.id for node in inside if isinstance(node, ast.Name)}):
         setters = [node for node in ast.walk(scope) if _name_set_by(node) == name]
-        if all(node in inside for node in setters):
+        if all(node in inside for node in setters):  # It is global, or local to the expression.
             continue
         statements = (each for each in ast.walk(scope) if setters[0] in ast.iter_child_nodes(each))
-        match None if setters[1:] else next(statements):
+        only_statement = next(statements) if len(setters) == 1 else None
+        match only_statement:
             case ast.Import() | ast.ImportFrom() as statement:
                 exec(ast.unparse(statement), names)
             case ast.Assign([_], ast.List() | ast.Tuple() as listed):
@@ -140,6 +148,7 @@ def _evaluate(value: ast.expr, scope: ast.stmt, names: dict[str, Any]) -> Any:
 
 
 def _name_set_by(node: ast.AST) -> str | None:
+    """Returns the name that this node binds, or whose value it changes in place, if any."""
     match node:
         case ast.Name(name, ast.Store()) | ast.arg(name) | ast.FunctionDef(name):
             return name

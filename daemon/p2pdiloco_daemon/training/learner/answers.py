@@ -1,4 +1,8 @@
-"""Generates a model's answers to a few prompts, and computes its loss on the general chats."""
+"""Generates a model's answers to a few prompts, and computes its loss on the general chats.
+
+The general chats are everyday questions that are not from the run's data. They show whether
+training has made the model forget. The general prompt is the one such question that is answered.
+"""
 
 import time
 from collections.abc import Callable
@@ -26,7 +30,7 @@ PROMPT_CHARS_MAX = 500
 PROMPTS_LOOKED_AT = 32
 """The number of held-out prompts that are searched for distinct ones with short answers."""
 TIMED_TOKENS = 2
-"""The passes that are timed for the speed of the answers. The first may be slow."""
+"""The number of forward passes that are timed. The fastest counts, since the first may be slow."""
 
 
 def sample_prompts(task: Task) -> list[Prompt]:
@@ -50,7 +54,7 @@ def responses_of(task: Task, model: PreTrainedModel, budget_s: float) -> Respons
 
 
 def answers_of(task: Task, model: PreTrainedModel, budget_s: float = ANSWERS_S_MAX) -> Answers:
-    """Returns the model's answers to the `sample_prompts`, as far as `budget_s` pays for them.
+    """Returns the model's answers to the `sample_prompts`, shortened to take about `budget_s`.
 
     If there is ample memory, the float32 copies of a 16-bit base are cached, so that the weights
     are converted once and not for every token.

@@ -1,4 +1,9 @@
-"""Sets a trained model's responses beside the base's, for the people who judge the run."""
+"""Compares a trained model's responses with the base's, for the people who judge the run.
+
+Besides the answers to sample prompts, it compares the losses on the general chats. Those are
+everyday questions from outside the run's data, which show whether the model has forgotten. A member
+that trains on its own data stores that result in a file.
+"""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -44,6 +49,7 @@ def compare(before: Responses, after: Responses) -> Comparison:
     if not after.general_losses:
         return Comparison(samples)
     forgetting = forgetting_of(before.general_losses, after.general_losses)
+    # Where there are general losses, the first sample is that of the general prompt.
     return Comparison(samples[1:], _general_result(samples[0], forgetting))
 
 

@@ -1,4 +1,8 @@
-"""Measures the learner's device, and has `p2pdiloco.models.memory.ladder` plan a fit for it."""
+"""Measures the learner's device, and has `p2pdiloco.models.memory.ladder` plan a fit for it.
+
+`choose_fit` does that, also for the ranks of several devices and beside a rollout worker. It then
+caps the process's memory, and explains the fit to the user with the help of `consequences`.
+"""
 
 import math
 import time
@@ -95,7 +99,7 @@ def choose_fit(
     else:
         fit = _plan(spec, device, wanted, start)
         where = start.device
-    _limit(start, learner_bytes(spec, fit, device.traits), device.free_bytes)
+    _cap_memory(start, learner_bytes(spec, fit, device.traits), device.free_bytes)
     preface = "the model overflows fp16, so that is not used; " if start.avoids_fp16 else ""
     if allocator_warning:
         preface += f"{allocator_warning}; "
@@ -116,7 +120,7 @@ def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
     size = spec.genesis.num_parameters
     if spec.footprint:
         size += spec.footprint.num_frozen_parameters
-    # The node has yet to take this RAM.
+    # This RAM is still free, but the daemon and the learner are about to take it.
     reserved_bytes = daemon_bytes(spec) + tower_cache_bytes(spec)
     reserved_bytes += host_embedding_bytes(spec, "4bit", traits_of(name))
     return Device(
@@ -130,13 +134,16 @@ def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
 
 
 def choose_type(device: str) -> None:
-    """Times a Mac's types, and makes this process use the fastest. Other devices have a table."""
+    """Times a Mac's types, and makes this process use the fastest. Other devices are not timed."""
     if device == "mps":
         prefer_type(device, measure_fastest_type(device, time.perf_counter))
 
 
 def consequences(spec: RunSpec, fit: Fit, wanted: Preferences, traits: DeviceTraits) -> str:
-    """Continues a sentence on the free memory with what the fit gives up, if anything."""
+    """Returns what the fit gives up, as the end of a sentence on the free memory, or else "".
+
+    An example is ", so the base is quantized; 16 bits would need 9.1 GB".
+    """
     if fit.offloads_activations:
         in_ram = decimal(offloaded_bytes(spec, fit, traits))
         resident = Fit(fit.precision, fit.micro_batch_size, gradient_checkpointing=True)
@@ -167,7 +174,7 @@ def consequences(spec: RunSpec, fit: Fit, wanted: Preferences, traits: DeviceTra
     return f", so the base is quantized; 16 bits would need {needs}"
 
 
-def _limit(start: Start, planned_bytes: int, free_bytes: int) -> None:
+def _cap_memory(start: Start, planned_bytes: int, free_bytes: int) -> None:
     """Limits the memory that this process takes on its device, but never to less than its plan.
 
     If an earlier learner ran out of memory, the plan may be too low, so no VRAM is reserved.
@@ -187,12 +194,12 @@ def _weakest(own: Device, start: Start) -> Device:
     own_precision = _PRECISIONS.index(own.fastest)
     own_row = TABLE.index(row_of(start.device))
     own_fused = [each in own.traits.fuses_attention for each in _PRECISIONS]
-    # The row is negated, so that the minimum selects the last of the ranks' rows in `TABLE`.
+    # `TABLE` lists weaker devices later. The row is negated, so that the minimum is the weakest.
     least = torch.tensor([own.free_bytes // num_sharing, own_precision, -own_row, *own_fused])
     dist.all_reduce(least, dist.ReduceOp.MIN)
     free_bytes, precision, negated_row, *is_fused = least.tolist()
     traits = TABLE[-negated_row]
-    if not traits.fuses_attention:  # Each rank has probed its own.
+    if not traits.fuses_attention:  # The table names none, so the ranks' probes decide.
         traits = replace(traits, fuses_attention=tuple(compress(_PRECISIONS, is_fused)))
     if start.avoids_fp16:
         traits = traits.without_fp16()
@@ -213,7 +220,8 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
     if start.is_sharded:
         saved = bytes_saved_by_sharding(spec, smallest_fit(spec, wanted), size)
         device = replace(device, free_bytes=device.free_bytes + int(saved / USABLE_SHARE))
-        if not device.cpu_threads:  # Without a budget, checkpointing would bring no larger tree.
+        # Without a token budget (see below), checkpointing would not fit a larger prefix tree.
+        if not device.cpu_threads:
             device = replace(device, prefix_tokens=0, tree_tokens=0)
     fit = _plan(spec.model_copy(update={"inner": inner}), device, wanted, start)
     # Sharded ranks must all make the same number of passes, so they get no token budget.
@@ -222,7 +230,8 @@ def _plan_rank(spec: RunSpec, device: Device, wanted: Preferences, start: Start)
 
 def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> Fit:
     """Plans the fit, and leaves room for a rollout worker that shares the device's memory."""
-    # A learner repeats a step in smaller passes, unless the kernel kills it or it holds a shard.
+    # The earlier learners that ran out of memory are numbered from 0. Each had already tried
+    # smaller passes, unless the kernel killed it or it held a shard.
     failures = set(range(start.num_oom_kills))
     have_shrunk = set() if start.is_sharded else failures.difference(start.system_kills)
     if start.worker:

@@ -11,7 +11,8 @@ daemon asks for the local values with `TakeSnapshot`, and returns the result wit
 
 Some messages serve one kind of run. `EndRound` and `Blend` are for gossip. `Learn`, `Idle` and
 `ShareProcessed` are for RL. `Advise`, `Linger`, `BatchesSeen` and `LoopEnded` are for a script that
-has called `attach`, and takes the place of the learner process.
+has called `attach`, and takes the place of the learner process. In RL, a *share* is the part of a
+step's episodes that this learner trains on.
 """
 
 import json
@@ -45,7 +46,10 @@ Answers = list[tuple[str, str, bool]]
 
 
 class Responses(NamedTuple):
-    """What one model makes of the sample prompts and of the general chats."""
+    """A model's answers to the sample prompts, and its losses on the general chats.
+
+    Those chats are everyday questions from outside the run's data, which reveal forgetting.
+    """
 
     answers: Answers
     """If there are `general_losses`, the first answer is to the general prompt."""
@@ -97,7 +101,7 @@ class Start:
     """Whether the model has overflowed fp16 in an earlier learner. That is not stored, so each
     `join` loads such a model twice."""
     system_kills: tuple[int, ...] = ()
-    """Those of `num_oom_kills`, counted from 0, that the system has killed for lack of RAM."""
+    """Which of those earlier learners, numbered from 0, the system has killed for lack of RAM."""
 
     @property
     def host_ran_out(self) -> bool:
@@ -114,8 +118,11 @@ class Install:
     serial: int
     """The number of installs requested for this fragment, including replaced ones."""
     keep: float = 0.0
-    """The share of its work that the learner keeps. The local values become `incoming` + keep *
-    local. The same share of the steps and tokens beyond the offered ones carries over."""
+    """The part of its training since the merged snapshot that the learner keeps.
+
+    The local values become `incoming` + keep * local, for the daemon has already subtracted keep *
+    snapshot. The same part of the steps and tokens beyond the offered ones carries over.
+    """
     offered_steps: int = 0
     """The steps in the snapshot that was offered for the merge; `offered_tokens` likewise."""
     offered_tokens: int = 0
@@ -558,7 +565,7 @@ class ShareProcessed:
     scores: str = ""
     """Each reward function's score, separated by spaces, with "None" for a missing score."""
     mismatch: float = 0.0
-    """0 if it is unknown."""
+    """The `drift` on the very weights that generated the share, or 0 if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)

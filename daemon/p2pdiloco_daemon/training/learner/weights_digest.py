@@ -1,4 +1,4 @@
-"""Names a model's weights, so that a stored result is used only for the weights that it is of."""
+"""Hashes a model's weights, so that a stored result is reused only for the same weights."""
 
 from collections.abc import Sequence
 

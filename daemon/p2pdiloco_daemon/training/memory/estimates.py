@@ -6,6 +6,9 @@ The estimates follow from the spec alone, so a node knows before it downloads an
 `estimate_memory` and `disk_bytes` give the least that a node needs. `plan_write_cache` then decides
 how spare memory is used to avoid disk writes. Without it, large buffers are paged to scratch files,
 and every merge is written, even beyond the daily write budget.
+
+A fragment's *state* is its anchor with any outer momentum, and a *payload* is an encoded
+contribution or merge. On disk, a *snapshot* is a saved state.
 """
 
 import math
@@ -179,7 +182,7 @@ def estimate_memory(
         other += _worker_host_bytes(spec) + (LEARNER_FIXED_BYTES if is_sharded else 0)
         beside = worker_bytes(spec, fit.precision, traits, worker or TORCH, has_own_base=is_sharded)
     num_on_host = len(devices) if traits.shares_host_memory else 0
-    # If the smallest fit relies on 4 bits, the estimate without them is attached for `given`.
+    # If the smallest fit relies on 4 bits, the result also carries an estimate without them.
     plain = preferences.model_copy(update={"may_quantize": False})
     unquantized = None
     if smallest_fit(spec, plain, traits) != fit:
@@ -188,6 +191,7 @@ def estimate_memory(
     resident_bytes = learner_bytes(spec, fit, traits)
 
     def estimate_of(lower: Fit) -> MemoryEstimate:
+        """Returns the estimate for a fit that moves part of a rank's memory from GPU to RAM."""
         in_ram = len(devices) * offloaded_bytes(spec, lower, traits)
         return replace(
             resident,
@@ -216,8 +220,10 @@ def _worker_host_bytes(spec: RunSpec) -> int:
 
 
 def bytes_saved_by_sharding(spec: RunSpec, fit: Fit, num_ranks: int) -> int:
-    """Returns the part of `learner_bytes` that sharding saves each rank. Activations stay whole,
-    and so does the tower of a run with pictures."""
+    """Returns the part of `learner_bytes` that sharding saves each rank.
+
+    Activations are not sharded, and neither is the vision tower of a run with pictures.
+    """
     sharded = state_bytes(spec, fit.precision)
     if spec.footprint and spec.footprint.tower:
         share = spec.footprint.tower.num_parameters / max(1, spec.footprint.num_frozen_parameters)
@@ -242,18 +248,17 @@ def daemon_bytes(spec: RunSpec) -> int:
     in_flight = sizes[: _num_in_flight(spec)]
     num_held = SPARSE_PAYLOADS_HELD if _has_error_buffers(spec) else 0
     has_reference = workload_needs(spec).has_reference_policy
-    # The terms are, in order: states and error buffers, transfers to and from the learner, learner
-    # snapshots, open rounds, a dense last merge, held payloads, gossip, and RL's older policy.
-    return (
-        sum(num_bytes for num_bytes in _buffers(spec) if not _is_paged(spec, num_bytes))
-        + sum(sizes[: spec.sync.overlap_steps]) * TRANSFER_BYTES_PER_PARAMETER
-        + _snapshot_values(spec, sizes) * VECTOR_BYTES_PER_PARAMETER
-        + PAYLOADS_PER_ROUND * _payload_bytes(spec, sum(in_flight))
-        + (sum(sizes) * DENSE_END_BYTES_PER_PARAMETER if num_held and spec.rounds.autoscales else 0)
-        + num_held * _payload_bytes(spec, sum(sizes))
-        + sum(sizes) * mixing_bytes_per_parameter(spec)
-        + (sum(sizes) * REFERENCE_BYTES_PER_PARAMETER if has_reference else 0)
-    )
+    ends_densely = num_held > 0 and spec.rounds.autoscales
+
+    buffers = sum(num_bytes for num_bytes in _buffers(spec) if not _is_paged(spec, num_bytes))
+    transfers = sum(sizes[: spec.sync.overlap_steps]) * TRANSFER_BYTES_PER_PARAMETER
+    snapshots = _snapshot_values(spec, sizes) * VECTOR_BYTES_PER_PARAMETER
+    rounds = PAYLOADS_PER_ROUND * _payload_bytes(spec, sum(in_flight))
+    last_merge = sum(sizes) * DENSE_END_BYTES_PER_PARAMETER if ends_densely else 0
+    payloads = num_held * _payload_bytes(spec, sum(sizes))
+    gossip = sum(sizes) * mixing_bytes_per_parameter(spec)
+    reference = sum(sizes) * REFERENCE_BYTES_PER_PARAMETER if has_reference else 0
+    return buffers + transfers + snapshots + rounds + last_merge + payloads + gossip + reference
 
 
 def fragment_states_bytes(spec: RunSpec) -> int:
@@ -328,7 +333,10 @@ def _keeps_average(spec: RunSpec) -> bool:
 
 
 def _buffers(spec: RunSpec) -> list[int]:
-    """Returns the sizes of all states and error buffers that exist at the same time."""
+    """Returns the sizes of all states and error buffers that exist at the same time.
+
+    A fragment that is being merged counts twice, because it has old and new buffers.
+    """
     sizes = sorted((fragment.size for fragment in fragments_of(spec)), reverse=True)
     in_flight = sizes[: _num_in_flight(spec)]
     return [each for size in (*sizes, *in_flight) for each in _buffer_bytes(spec, size)]
@@ -340,7 +348,7 @@ def _is_paged(spec: RunSpec, num_bytes: int) -> bool:
 
 
 def _buffer_bytes(spec: RunSpec, num_values: int) -> list[int]:
-    """Returns the size of each of a fragment's buffers. A merge doubles them."""
+    """Returns the size of a fragment's state, and of its error buffer if it has one."""
     errors = [num_values * VECTOR_BYTES_PER_PARAMETER] if _has_error_buffers(spec) else []
     return [num_values * _state_bytes_per_value(spec), *errors]
 

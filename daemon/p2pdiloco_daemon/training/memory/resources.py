@@ -94,8 +94,9 @@ def memory_to_join(
     spec: RunSpec, options: ComputeOptions, traits: DeviceTraits | None = None
 ) -> MemoryEstimate:
     """Estimates the memory of a node with these options, including its rollout worker."""
-    ranks = _devices(options), options.preferences, options.shard
-    return estimate_memory(spec, *ranks, options.worker(spec), traits)
+    return estimate_memory(
+        spec, _devices(options), options.preferences, options.shard, options.worker(spec), traits
+    )
 
 
 def capacity_of(options: ComputeOptions, free: FreeMemory) -> Capacity:
@@ -163,7 +164,7 @@ async def require_resources_to_join(
 async def _probed(
     capacity: Capacity, spec: RunSpec, options: ComputeOptions, forkserver: Forkserver | None
 ) -> Capacity:
-    """Returns the capacity with the traits that the learner will find.
+    """Returns `capacity` with the GPU's real traits, such as its fast types, instead of the best.
 
     The probe takes seconds, so it is skipped if the run would fit a device without any fast kernel,
     and without offloading.
@@ -253,10 +254,10 @@ def write_cache_to_join(
 
 
 def write_cache_to_follow(spec: RunSpec, evaluates: bool) -> WriteCache:
-    """Sizes an observer's write cache. The call blocks.
+    """Sizes the write cache of a node that follows the merges without a learner. The call blocks.
 
-    If the observer evaluates, room is left for the evaluation and for four copies of
-    the weights, one of which is their running average.
+    If the node evaluates, room is left for the evaluation and for four copies of the weights, one
+    of which is their running average.
     """
     assert spec.genesis
     weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
@@ -279,7 +280,7 @@ def _write_cache(spec: RunSpec, spare_bytes: int) -> WriteCache:
 def require_resources_to_follow(
     spec: RunSpec, directory: Path, free: FreeMemory | None = None
 ) -> None:
-    """Checks a bootstrap peer's memory and disk by a member's higher estimates.
+    """Checks a bootstrap peer's memory and disk. It uses a member's estimates, which are higher.
 
     `require_resources_to_join` explains `free`. The call blocks.
     """

@@ -41,7 +41,7 @@ SPARE_SHARE = 0.5
 """The cache gets this share of the memory that the plan leaves free. Other programs
 need some too."""
 _SPARE_TOKENS = 64
-"""Rows are rounded up to multiples of this."""
+"""Each sequence is counted with this many more tokens, since the cache rounds its length up."""
 _LOGIT_BYTES = 8
 """The memory for each logit of a step: the value and its log-probability, in float32."""
 _SAMPLING_BYTES = 270_000_000
@@ -75,7 +75,9 @@ def plan_worker(
     """Plans the cache beside a learner with this fit. `device` has nothing loaded yet.
 
     While the learner steps, the cache gets a share of the spare memory, and prepacked weights the
-    same share of what that leaves. A cache is never larger than is useful.
+    same share of what that leaves. While an RL learner rests, it lends the cache the memory of its
+    passes. Playing held-out tasks takes up to half of the cache from that loan. A cache is never
+    larger than is useful.
     """
     precision = fit.precision
     traits = device.traits
@@ -128,8 +130,8 @@ def _useful_cache_bytes(
 ) -> int:
     """Returns the size beyond which a larger cache does not help the worker.
 
-    That is all rows, and the prefixes of a whole step. Outside RL, the cache may instead hold one
-    request that fills the model's context, if that is larger.
+    That is a full batch of `ROWS_MAX` sequences, and the prefixes of a whole step. Outside RL, the
+    cache may instead hold one request that fills the model's context, if that is larger.
     """
     num_step_trajectories = workload_needs(spec).num_step_trajectories
     num_trajectories = ROWS_MAX + (num_step_trajectories or ROWS_MAX)
@@ -157,7 +159,7 @@ def plan_learner(
 ) -> Fit:
     """Works like `plan_fit`, but leaves room for a worker in the same precision.
 
-    A 4-bit base of an RL run is unpacked only if that costs the worker no rows.
+    An RL run's 4-bit base is unpacked only if the worker can still generate as many sequences.
     """
     wanted = beside_worker(wanted)
     traits = device.traits
@@ -174,6 +176,7 @@ def plan_learner(
     precision = beside(fastest, unquantized).precision
     if beside(precision, wanted).precision == "4bit":
         precision = "4bit"
+    # On a tie, `max` returns the first fit, which has the faster precision.
     fits = [beside(precision, wanted.in_precision(precision))]
     if spec.traits.rolls_out and smallest_fit(spec, wanted, traits).precision == "4bit":
         fits.append(beside("4bit", wanted.in_precision("4bit")))
@@ -193,7 +196,8 @@ def worker_bytes(
     if has_own_base or backend == VLLM:
         weights += frozen_bytes(spec, precision, traits)
     if precision == "4bit" and traits.precision == "float32":
-        # The worker holds the embedding and the head in float32.
+        # The worker holds the embedding and the head in float32. For a base of its own,
+        # `frozen_bytes` has already counted two of those four bytes.
         weights += (2 if has_own_base else 4) * sizes.num_end_values
     num_logits = DECODED_TOKENS_MAX * sizes.vocabulary_size
     logits = _LOGIT_BYTES * num_logits
@@ -203,7 +207,7 @@ def worker_bytes(
 
 
 def trajectory_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
-    """Returns the KV cache size of the longest sequence. A preset's is small, and counts as 0."""
+    """Returns the KV cache size of the longest sequence, or 0 for a small, preset model."""
     return _sequence_bytes(spec, spec.data.sequence_length, precision, traits)
 
 

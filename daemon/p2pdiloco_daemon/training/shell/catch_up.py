@@ -1,13 +1,15 @@
 """Handlers that bring a fragment up to date, when a node joins, falls behind or is repaired.
 
-The core first asks a donor for its merge records and its list of snapshots (`FetchRecords`). It
-then chooses a snapshot and the merges after it, which are downloaded and applied here (`CatchUp`).
+A *donor* is a peer that serves a fragment, and a *snapshot* is a saved state of it. The core first
+asks a donor for its merge records and its list of snapshots (`FetchRecords`). It then chooses a
+snapshot and the merges after it, which are downloaded and applied here (`CatchUp`).
 
 A merge record has the digests of the merge and of the resulting state, against which all downloads
 are checked. The core decides, and hears of each result as an event.
 
 A node that goes back to an earlier state can be its own donor. It then offers its log, its
-fallback, or on the bootstrap peer a state that was kept for the owner's rollback.
+*fallback* (the model that it kept before a trial or a change of lineage), or on the bootstrap peer
+a state that was kept for the owner's rollback.
 """
 
 import asyncio
@@ -114,7 +116,7 @@ class CatchUpHandlers:
         if self._shell.node.read.fragment(fragment).chain or not records:
             return False
         if await storage.disk.run(built_path(storage.store.directory, fragment).exists):
-            return True  # It is built from the hub only where the replay pays.
+            return True  # The node has built it from the hub, having found the replay cheaper.
         if begun or not replay_pays(records, snapshots, storage.replica.state_bytes(fragment)):
             return False
         # The state is cheap to derive again, and is not kept, as the core may refuse the offer.
@@ -123,7 +125,10 @@ class CatchUpHandlers:
         return await self._has_merge(donor, records[0])
 
     async def _has_merge(self, donor: PeerId, record: Record) -> bool:
-        """Returns whether the donor still serves a merge. Asking leases it and the later ones."""
+        """Returns whether the donor still serves a merge.
+
+        The question also makes the donor keep that merge and the later ones for a while.
+        """
         path = merge_path(record.fragment, record.version, record.payload_digest)
         with suppress(*Expected):
             async with asyncio.timeout(PROBE_S):
@@ -187,7 +192,7 @@ class CatchUpHandlers:
         replica = self._storage.replica
         size = replica.fragments[fragment].size
         directory = self._storage.store.directory
-        # A version 0 that was built here is deleted in any case, and used only if it is wanted.
+        # `take_built` deletes any version 0 built from the hub, and returns it if it is wanted.
         genesis_digest = None if info.version else info.state_digest
         built = await self._storage.disk.run(take_built, directory, fragment, size, genesis_digest)
         if built:

@@ -96,7 +96,7 @@ async def deliver(
     """Waits while the core serves the final model, and then tells the user the outcome.
 
     The wait ends when the bootstrap peer has the model, when it turns out to keep no model, or when
-    the run resumes. The delivery then lasts `until_result`.
+    the run resumes. Unless it has resumed, `until_result` is then awaited too.
     """
     node = shell.node
     heads_before = node.read.heads()
@@ -143,13 +143,14 @@ async def final_model_saved(shell: NodeShell) -> None:
                 "the final model is only in memory, so this node stays until it can be written. %s",
                 storage.disk.error,
             )
-        if num_tries:
+        if num_tries > 0:
             await asyncio.sleep(RETRY_S)
         num_tries += 1
         for state in unsaved:
             chain = shell.node.read.fragment(state.fragment).chain
             is_still_current = storage.replica.state(state.fragment) is state
             if chain and shell.finished.is_set() and is_still_current:
+                # Loading the current state again has the storage write it as a snapshot.
                 storage.load(state, tuple(chain.records), following=(), before=None)
 
 

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 USAGE_PERIOD_S = 2.0
 """The interval between two reports to the core."""
 DISTANCES_PERIOD_S = 1.0
-"""A host lists its connections this often."""
+"""The interval for updating which members are on this machine, at home, or on the internet."""
 
 logger = logging.getLogger(__name__)
 
@@ -32,9 +32,10 @@ logger = logging.getLogger(__name__)
 async def report_uplink_capacity(
     shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network, trains: bool = True
 ) -> None:
-    """Keeps the core's uplink rate at that of a `UsableUplink`.
+    """Keeps telling the core the usable upload rate: the probed rate, within any relay's share.
 
-    `trains` says that the node has a learner outside its pauses. Only then do the probes pace it.
+    `trains` says that the node has a learner outside its pauses. Only then does the measured rate
+    also throttle what the node sends.
     """
     reporter = _CapacityReporter(shell, traffic, network, trains)
     async with asyncio.TaskGroup() as tasks:
@@ -53,7 +54,9 @@ class _CapacityReporter:
         self._network = network
         self._usable = UsableUplink(self._node.config.me)
         self._uplink = traffic.uplink
-        if not trains:  # Its probes may show only the limit of one newcomer.
+        # The probes of a node that does not train may measure only one newcomer's slow link. They
+        # therefore get an `Uplink` of their own, which throttles nothing.
+        if not trains:
             self._uplink = Uplink(
                 allowed=traffic.uplink.allowed, distances=traffic.uplink.distances
             )
@@ -76,7 +79,8 @@ class _CapacityReporter:
     async def follow_relays(self) -> None:
         while True:
             await asyncio.sleep(USAGE_PERIOD_S)
-            self._uplink.allow(self._traffic.uplink.allowed)  # A separate one follows the cap too.
+            # If the probes have their own `Uplink`, this passes the user's upload cap on to it.
+            self._uplink.allow(self._traffic.uplink.allowed)
             if self._network.host:
                 await self._update_share(self._network.host)
 

@@ -32,6 +32,7 @@ class NodeContent:
         if not self._knows(fragment):
             return None
         snapshots = await self._storage.disk.run(self._storage.snapshots, fragment)
+        # The newest snapshot comes first, and its own record is the one after `version - 1`.
         oldest = min([since, *(snapshot.version - 1 for snapshot in snapshots[:1])])
         records = self._node.records_after(fragment, oldest)
         await self._storage.written()
@@ -78,7 +79,8 @@ class NodeContent:
 def add_seal_route(app: web.Application, node: Node) -> None:
     """Serves `GET /v1/seal`, at which a member without a core asks whether the run has ended.
 
-    The answer is the bootstrap peer's seal in JSON, or `null`.
+    The answer is the seal in JSON, or `null`. A seal is the bootstrap peer's statement that the run
+    has ended, and with which model.
     """
 
     async def answer(_request: web.Request) -> web.Response:

@@ -1,4 +1,9 @@
-"""A node's background tasks: finding members and twins in the DHT, saving, and settling."""
+"""A node's background tasks.
+
+`discover` finds members in the DHT, and `save_periodically` writes the ledger. `outlast_twins`
+copes with a *twin*, which is another process with this node's key. `drain_when_asked` stops the
+training on request, and `tell_of_sleep` reacts to a suspend.
+"""
 
 import asyncio
 import logging
@@ -135,7 +140,7 @@ async def discover(
                 break
             with suppress(OSError):  # The next full lookup reports a DHT that does not answer.
                 await discovery.look_up_relays()
-        else:
+        else:  # `rediscover` was set, so the next lookup happens at once.
             rediscover.clear()
             pause_s = DISCOVERY_S[0]
 
@@ -174,7 +179,7 @@ async def outlast_twins(shell: NodeShell, key_use: KeyUse, rediscover: asyncio.E
             rediscover.set()
             next_lookup_at = now() + pause_s
             pause_s = min(2 * pause_s, longest_s)
-        # This also happens when the twin ends, because peers take its goodbye for ours.
+        # A twin that ends needs a new incarnation too, because peers take its goodbye for ours.
         if key_use.twin != twin and not key_use.is_later:
             shell.post(TwinSeen(key_use.twin_wrote_at))
         twin = key_use.twin

@@ -40,7 +40,7 @@ SILENT_S = 10.0
 """A local server that reports nothing for this long counts as gone."""
 ANSWERS_MAX = 1000
 """The most answers in one report. That is more than a machine gives in a second."""
-_NOT_BODIES = ("message", "records", "spec")
+_STEADY_TRAFFIC = ("message", "records", "spec")
 """The kinds of traffic that never stop, and so are no sign of a merge in flight."""
 
 logger = logging.getLogger(__name__)
@@ -232,7 +232,7 @@ async def measure_machine(
     loop = asyncio.get_running_loop()
     spans = MergeSpans()
     processors = Processors()
-    told_at = loop.time()
+    updated_at = loop.time()
     while True:
         saving = False
         active_requests = 0
@@ -243,10 +243,10 @@ async def measure_machine(
             moved = _payload_bytes(traffic)
             spans.sample(loop.time(), moved, storage.num_computed, computing=storage.is_computing)
         now = loop.time()
-        own = _own_answers(rollouts, spans, told_at, now, token_target_s) if rollouts else None
-        answers = served.since_last(now, now - told_at, spans) or own
+        own = _own_answers(rollouts, spans, updated_at, now, token_target_s) if rollouts else None
+        answers = served.since_last(now, now - updated_at, spans) or own
         if answers:
-            answers = replace(answers, syncing=spans.overlap(told_at, now))
+            answers = replace(answers, syncing=spans.overlap(updated_at, now))
         # This walks all processes of the machine, which is too slow for the event loop.
         other_programs = await asyncio.to_thread(processors.share_of_others)
         pressure = Pressure(
@@ -256,11 +256,11 @@ async def measure_machine(
             owner=other_programs,  # This is the machine's owner, not the run's.
         )
         shell.post(events.MachineMeasured(pressure, answers))
-        told_at = now
+        updated_at = now
 
 
 def _own_answers(
-    rollouts: Serves, spans: MergeSpans, told_at: float, now: float, target_s: float | None
+    rollouts: Serves, spans: MergeSpans, updated_at: float, now: float, target_s: float | None
 ) -> Served | None:
     """Returns the rollout worker's completions.
 
@@ -268,14 +268,14 @@ def _own_answers(
     """
     while rollouts.installs:
         spans.add(*rollouts.installs.popleft())
-    own = rollouts.completions.since_last(now, now - told_at, spans.overlap, target_s)
+    own = rollouts.completions.since_last(now, now - updated_at, spans.overlap, target_s)
     return own and replace(own, active=rollouts.running + rollouts.waiting)
 
 
 def _payload_bytes(traffic: Traffic) -> int:
     """Returns the total bytes sent and received, without the kinds of traffic that never stop."""
     both = (traffic.up, traffic.down)
-    return sum(each.total() - sum(each[kind] for kind in _NOT_BODIES) for each in both)
+    return sum(each.total() - sum(each[kind] for kind in _STEADY_TRAFFIC) for each in both)
 
 
 def _uplink_utilization(traffic: Traffic, now: float) -> float:

@@ -1,4 +1,7 @@
-"""Feeds an RL trainer with its share of each step's episodes, which the daemon sends."""
+"""Feeds an RL trainer with its *share*, which is this node's part of each step's episodes.
+
+The daemon sends a share in several `Learn` messages, each with one piece of its bytes.
+"""
 
 from collections.abc import Sequence
 from dataclasses import asdict

@@ -62,7 +62,7 @@ class FragmentServer:
         self._snapshots_every_step = False
         self._endings: dict[int, messages.EndRound] = {}
         """The round endings that wait for `answer`."""
-        self._held: set[int] = set()
+        self._blocking: set[int] = set()
         """The fragments that block training from their snapshot until their next install."""
         self._requests: dict[int, TakeSnapshot] = {}
         """The snapshot requests that wait for `answer`."""
@@ -81,8 +81,8 @@ class FragmentServer:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the learner must not step now: it is paused, at its limit of tokens, or held."""
-        return self._rests or bool(self._held)
+        """Whether the learner is paused, is at its token limit, or must wait for an install."""
+        return self._rests or bool(self._blocking)
 
     @property
     def _rests(self) -> bool:
@@ -190,7 +190,7 @@ class FragmentServer:
                 self._local.overwrite_fragment(p, self._memory.incoming[p])
             self._versions[p] = arrival.version
             self._serials[p] = arrival.serial
-            self._held.discard(p)
+            self._blocking.discard(p)
             self._control.post(messages.Installed(p, arrival.version, steps, tokens, *kept))
             self.on_installed(arrival.version)
         self._arrivals.clear()
@@ -232,11 +232,10 @@ class FragmentServer:
         """
         for p, request in sorted(self._requests.items()):
             version = self._versions[p]
-            if (
-                version is None
-                or self._serials[p] < request.serial
-                or version < request.base_version
-            ):
+            if version is None:
+                continue
+            awaits_install = self._serials[p] < request.serial or version < request.base_version
+            if awaits_install:
                 continue
             if version > request.base_version:
                 del self._requests[p]
@@ -255,7 +254,7 @@ class FragmentServer:
         self._local.read_fragment(p, self._memory.outgoing[p])
         self._unreleased.add(p)
         if request.hold:
-            self._held.add(p)
+            self._blocking.add(p)
         self._control.post(
             messages.SnapshotTaken(
                 request_id=request.request_id,

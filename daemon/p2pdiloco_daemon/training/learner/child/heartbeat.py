@@ -32,7 +32,7 @@ def heartbeats(beat: Callable[[], None]) -> Iterator[None]:
         # The compiler would trace the clock, and split the layer's graph there.
         if torch.compiler.is_compiling() or not beat_if_due():
             return
-        # The backward pass calls no modules, so it beats where the forward pass has beaten.
+        # The backward pass calls no modules. It gets a hook at each output where a beat was due.
         if isinstance(output, torch.Tensor) and output.grad_fn:
             output.grad_fn.register_prehook(in_backward)
 

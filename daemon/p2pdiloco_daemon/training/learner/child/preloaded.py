@@ -1,7 +1,8 @@
-"""Lets the process of the owner's check become her first learner, so the base is loaded once.
+"""Lets the process that has tested a new run become the first learner, so the base is loaded once.
 
-The learner chooses its fit and builds its trainer as any other does. Only the load is saved, and
-only if it would give the same model. `learner.supervision.preloader` is the daemon's end.
+The owner's check of a run loads the model and takes a test step. As a learner, that process chooses
+its fit and builds its trainer as any other does. It skips only the load, and only if that would
+give the same model. `learner.supervision.preloader` is the daemon's end.
 
 The learner loads the base anew in reinforcement learning, on several devices, after an overflow of
 fp16, and if it needs another precision or other streamed layers than the test step had. So does
@@ -27,8 +28,11 @@ class Preloaded:
     """A model that `Task.fitted_model` has built for `fit`, and that a trainer may have used."""
 
     def __init__(self, model: PreTrainedModel, fit: Fit, before: Device) -> None:
-        """Undoes that trainer's checkpointing. Its weights do not matter, since the daemon installs
-        every fragment in a new learner."""
+        """Turns off the gradient checkpointing of the test step.
+
+        The weights that the step has changed do not matter, since the daemon installs every
+        fragment in a new learner.
+        """
         model.activation_checkpointing_disable()
         model.disable_input_require_grads()
         self.before = before
@@ -37,7 +41,7 @@ class Preloaded:
         self._fit = fit
 
     def take(self, fit: Fit, device: str) -> PreTrainedModel | None:
-        """Gives up the model. If this fit needs another, it frees the memory and returns None."""
+        """Returns the model, only once. If `fit` needs another model, frees it and returns None."""
         model, self._model = self._model, None
         is_same = fit.precision == self._fit.precision
         if is_same and fit.num_streamed_layers == self._fit.num_streamed_layers:
@@ -49,7 +53,7 @@ class Preloaded:
 
 
 def await_descriptors(control_fd: int, module: str) -> list[int] | None:
-    """Waits until the daemon starts this process as `module`, and returns that one's arguments.
+    """Waits until the daemon starts this process as `module`, and returns its file descriptors.
 
     Returns None if the daemon is gone.
     """

@@ -229,7 +229,11 @@ def counting_load(control: LearnerSocket) -> Iterator[None]:
 
 
 def _shared_tokens(task: Task) -> tuple[int, int]:
-    """Returns the usual tokens of a common prefix and of a tree, if there are rows to tell them."""
+    """Returns the usual length of a prefix that examples share, and the usual prefix tree's size.
+
+    A prefix tree is an example whose sequences share their start. Both figures are in tokens, and
+    are 0 if the node has deleted the data.
+    """
     return (0, 0) if task.files.are_rows_deleted() else (task.prefix_tokens(), task.tree_tokens())
 
 
@@ -260,15 +264,18 @@ def _run_group(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
     store_fd = open_memory_file(0)
 
     def join(rank: int) -> tuple[_Rank, Group]:
+        is_other_rank = rank != 0
         own = replace(start, device=devices[rank])
         spec, task = open_run(own)
         join_group(rank, len(devices), own.device, store_fd)
         choice = choose_fit(spec, own, *_shared_tokens(task))
         fit = choice.fit
-        with nullcontext() if rank else counting_load(control):
+        with nullcontext() if is_other_rank else counting_load(control):
             trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
-        local = _prepare(replace(own, worker="") if rank else own, spec, task, trainer, choice)
-        if rank:  # Sharded ranks evaluate together, so all must know the same examples.
+        if is_other_rank:  # Only rank 0 hosts the rollout worker.
+            own = replace(own, worker="")
+        local = _prepare(own, spec, task, trainer, choice)
+        if is_other_rank:  # Sharded ranks evaluate together, so all must know the same examples.
             restore_example_results(task, fit.precision)
         else:
             keep_example_results(task, fit.precision, control.count)
@@ -363,7 +370,7 @@ def _lead(
     changes = ChangeReporter(control, local.task, local.trainer, local.why_fit, local.compiled)
     changes.report()
     _announce_compilations(control)
-    is_observed = isinstance(trainer, FittedLoop)
+    has_heartbeats_in_steps = isinstance(trainer, FittedLoop)
     process = LearnerProcess(
         control,
         memory,
@@ -375,7 +382,7 @@ def _lead(
         after_step=changes.report,
         write_limit=start.write_limit,
         configure=on_settings,
-        stepping=Activity.TRAINING if is_observed else Activity.TRAINING_UNOBSERVED,
+        stepping=Activity.TRAINING if has_heartbeats_in_steps else Activity.TRAINING_UNOBSERVED,
         device=local.shared.device if local.shared else None,
     )
     # The priority is lowered only now, because everything else waits for the learner's start.

@@ -5,7 +5,8 @@ the frozen base, torch's global settings and, on a Mac, a queue that is not thre
 
 A thread holds the device except while it waits for something else. It also offers the device at
 short intervals: the worker after each pass, and the learner after each layer. While both have work,
-each gets half of the time.
+each gets half of the time: a thread that has waited for 0.3 s too long gets 0.3 s of *credit*, and
+keeps the device until the other has waited that long.
 """
 
 import threading
@@ -48,7 +49,11 @@ class SharedDevice:
         """How long the holder may keep the other thread waiting, to make up for its own wait."""
 
     def set_learning(self, is_learning: bool) -> None:
-        """Claims or lends out the memory of the learner's passes. A claim has it freed at once."""
+        """Says whether the learner needs the memory of its passes.
+
+        While it does not, the worker may borrow that memory. The worker's `following_learner`
+        callback frees it before this call returns.
+        """
         if is_learning != self.is_learning:
             self.is_learning = is_learning
             self._on_learning_changed()
@@ -82,7 +87,7 @@ class SharedDevice:
             self._acquire(beat)
 
     def offer(self, beat: Callable[[], None] = _nothing) -> None:
-        """Gives the other thread a turn if it is waiting, and has waited for its share."""
+        """Gives the other thread a turn if it has been waiting for longer than our credit."""
         wanted_since = self._wanted_since
         if wanted_since is None:
             return
@@ -108,6 +113,7 @@ class SharedDevice:
             return self._handed_over.wait_for(lambda: self._num_handovers > num_before, HEARTBEAT_S)
 
     def _release(self) -> None:
+        """Frees the device, or hands it to the waiting thread, with credit for its excess wait."""
         with self._handed_over:
             if self._wanted_since is None:
                 self._is_held = False

@@ -29,7 +29,7 @@ from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 
 EXAMPLE_RESULTS_FILE = "example-results.json"
 UNSAVED_S_MAX = 5.0
-"""Results are saved once they have taken this long. Quick evaluations thus rarely write."""
+"""Results are saved once the unsaved ones took this long to compute, so quick ones rarely are."""
 
 
 @dataclass
@@ -100,7 +100,7 @@ def keep_example_results(
 ) -> None:
     """Restores the task's results, and from now on saves and counts them as they are computed.
 
-    `on_count` gets the examples that are done, and all those of the sample.
+    `on_count` gets the number of examples that are done, and the number in the whole sample.
     """
     restore_example_results(task, precision)
     counted_at = now()

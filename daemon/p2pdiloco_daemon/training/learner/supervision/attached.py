@@ -2,6 +2,9 @@
 
 The daemon neither starts nor ends the script (docs/how-to/attach.md). `Stop` therefore means
 something else to a script: the run is finished, and `incoming` holds its final model.
+
+`AttachedLearner` serves the script's connection. `ScriptAdvice` warns the script when its steps are
+not merged, and tells it how long to *linger* after its training loop, so that its last ones are.
 """
 
 import asyncio

@@ -1,6 +1,7 @@
 """Tracks the time that a learner spends evaluating, and when to evaluate its own model.
 
-The decision itself is made by `p2pdiloco.planning.evaluation`.
+The decision itself is made by `p2pdiloco.planning.evaluation`. An evaluation of the learner's own
+model is called a *point*, because it adds one to the held-out curve.
 """
 
 import math
@@ -42,7 +43,10 @@ class LoadedModel(Protocol):
 
 
 class LocalEvaluations:
-    """Follows the learner's messages in the daemon, so the account survives a learner's restart."""
+    """Adds up the times of the learner's steps and evaluations, from its messages.
+
+    It lives in the daemon, so these sums survive a restart of the learner.
+    """
 
     def __init__(self, every_steps: int, has_own_data: bool) -> None:
         self.account = TimeAccount()
@@ -50,7 +54,7 @@ class LocalEvaluations:
         self.is_counted = False
         """Whether the learner has reported `held_out`."""
         self.counts = (0, 0)
-        """The examples that the evaluation under way has done and has in all, or else zeros."""
+        """The finished and the total number of examples of the running evaluation, or zeros."""
         self.num_points = 0
         """The number of evaluations of the learner's own model."""
         self._every_steps = every_steps
@@ -58,6 +62,7 @@ class LocalEvaluations:
         self._num_steps = 0
         """The steps since the last evaluation."""
         self._last_point_at = math.inf
+        """When the wait for the next evaluation began. It is infinite until the first step."""
 
     @property
     def _has_stepped(self) -> bool:
@@ -80,7 +85,7 @@ class LocalEvaluations:
                 self.counts = (0, 0)
                 self.account.charge(message.seconds, STANDARD_SAMPLE)
                 self.num_points += 1
-                self._begin_period(now)
+                self._restart_wait(now)
         return False
 
     def note_progress(self, message: messages.SampleCounted | messages.Alive) -> None:
@@ -100,7 +105,7 @@ class LocalEvaluations:
         self.counts = (0, 0)
 
     def _decide(self, now: float, lacks_base: bool) -> bool:
-        """Returns whether an evaluation should start now, and if so, begins a new period."""
+        """Returns whether an evaluation should start now, and if so, restarts the wait."""
         facts = LocalFacts(
             costs=self.account.costs(now),
             lacks_base=lacks_base,
@@ -109,10 +114,10 @@ class LocalEvaluations:
         )
         if next_local_evaluation(facts, now).job is None:
             return False
-        self._begin_period(now)  # begun now, because a failed evaluation sends no answer
+        self._restart_wait(now)  # A failed evaluation sends no answer that would do this.
         return True
 
-    def _begin_period(self, now: float) -> None:
+    def _restart_wait(self, now: float) -> None:
         self._num_steps = 0
-        if self._has_stepped:  # periods start only with the first step
+        if self._has_stepped:  # The first wait begins only with the first step.
             self._last_point_at = now

@@ -1,7 +1,7 @@
-"""Keeps the process of the owner's check, which has loaded the base, for her first learner.
+"""Keeps the process that has tested a new run, and has loaded the base, as the first learner.
 
-After its reply, that process waits on its control socket for a learner's descriptors, and then
-behaves like any learner. `learner.child.preloaded` is its end.
+After reporting its test, that process waits on its control socket for a learner's descriptors,
+and then behaves like any learner. `learner.child.preloaded` is the code in that process.
 """
 
 import socket
@@ -14,7 +14,7 @@ from p2pdiloco_daemon.training.learner.messages import Command
 
 
 class Preloader:
-    """The place of one process that waits to become a learner. It is empty at first."""
+    """Holds at most one process that waits to become a learner."""
 
     def __init__(self, device: str | None = None) -> None:
         self.device = device
@@ -24,7 +24,7 @@ class Preloader:
         self._child: Child[Any] | None = None
 
     def keep(self, child: Child[Any], free: FreeMemory | None) -> bool:
-        """Takes over a child, unless `free` is None, which means that it does not wait."""
+        """Keeps the child, and returns whether it has. `free` is None if the child will exit."""
         if free is None:
             return False
         self._child = child

@@ -1,8 +1,9 @@
 """Accumulates the learner's events into the figures and curves that the status shows.
 
 `LearnerReport` covers every learner: its state, its losses, its use of time and its failures. It
-also logs the learner's warnings and its fit. `ShareReport` adds the rewards of an RL run. Both
-extend the status section that they fill, whose fields `status/` defines.
+also logs the learner's warnings and its fit. `ShareReport` adds the rewards of an RL run, in
+which a *share* is one learner's part of a step's episodes. Both extend the status section that they
+fill, whose fields `status/` defines.
 """
 
 import logging
@@ -57,6 +58,7 @@ class ShareReport(view.Learning):
         """Adds the shares of one step, and returns the step's figures by TensorBoard tag."""
 
         def total(name: str) -> int:
+            """Sums a counter over the shares, such as `num_episodes` for "episodes"."""
             return sum(getattr(share, f"num_{name}") for share in shares)
 
         step = shares[0].step

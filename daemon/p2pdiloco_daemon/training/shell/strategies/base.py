@@ -56,7 +56,8 @@ class StrategyHandlers(ABC):
             return
         if action.progress is not None:
             learner.follow(action.progress)
-        # Buffers keep no local change, because that could make a variance negative.
+        # A model's buffers, such as batch norm's statistics, keep no local change, because that
+        # could make a variance negative.
         keep = 0.0 if self._storage.replica.fragments[p].holds_buffers else action.keep
         lookahead = self._storage.lookahead(p)
         if lookahead or keep:
@@ -95,6 +96,7 @@ class StrategyHandlers(ABC):
                 post(events.LearnerStopped(event.reason))
 
     def _steps_done(self, report: messages.StepsDone) -> events.StepsDone:
+        # This is the usual number of tokens, prompts included, for each token that is learnt.
         factor = self._shell.processed_per_target or 1.0
         has_prompts = factor > 1 and report.processed_tokens > 0
         return events.StepsDone(

@@ -1,4 +1,4 @@
 """The I/O of gossip: vectors are exchanged with partners and mixed.
 
-`handlers.py` runs the rounds, by `vectors.py` for the exchange and `outer_step.py` for the maths.
+`handlers.py` runs the rounds. `vectors.py` does the exchange, and `outer_step.py` the arithmetic.
 """

@@ -5,10 +5,12 @@ round then ends in one of two ways:
 
 - Without a Mix2, the learner never waits. The outer step is prepared in advance, and the learner
   applies it to its own values. It reports those values, from which we compute the same new state.
-- With a Mix2, the core first sends `CutRound`, which blocks the learner while the partners exchange
-  their outer gradients. We then compute the new state, and install it in the learner.
+- A Mix2 is a second exchange, of outer gradients. The core first sends `CutRound`, which blocks the
+  learner during that exchange. We then compute the new state, and install it in the learner.
 
 Either way, `_commit` stores the new state and tells the core. The arithmetic is in `outer_step.py`.
+At the end of the run, a *last mix* may average the members' final models. `DisagreementMonitor`
+measures for the status how far the partners' models are from ours.
 """
 
 import asyncio
@@ -214,7 +216,7 @@ class DisagreementMonitor:
 
     def on_learner(self, event: learners.LearnerEvent) -> None:
         if isinstance(event, messages.Evaluated):
-            self._vectors.predictions = _sound(event.predictions)
+            self._vectors.predictions = _if_comparable(event.predictions)
         elif isinstance(event, messages.StepsDone):
             self._step = event.step
 
@@ -234,30 +236,31 @@ class DisagreementMonitor:
             await asyncio.sleep(COMPARE_S)
             if self._vectors.predictions is None:
                 continue
-            told: list[bytes] = [self._vectors.predictions]
+            own = self._vectors.predictions
+            predictions: list[bytes] = [own]
             distances = []
             for peer in partners()[:COMPARED_MAX]:
                 with suppress(*Expected):
                     theirs = await self._exchange.predictions(peer)
-                    mine = unpack_predictions(told[0])
+                    mine = unpack_predictions(own)
                     distances.append(prediction_distance(mine, unpack_predictions(theirs)))
-                    told.append(theirs)
-            if distances and told != compared:
-                compared = told
+                    predictions.append(theirs)
+            if distances and predictions != compared:
+                compared = predictions
                 self._distance = sum(distances) / len(distances)
                 self._distances.add(self._step, self._distance)
-                apart = self._outer.distance or (0.0, 0.0)
+                in_parameters, share_of_norm = self._outer.distance or (0.0, 0.0)
                 logger.info(
                     "disagreement with %d partners: %.4f in outputs (Jensen-Shannon), "
                     "%.3f in parameters (%.2f %%)",
                     len(distances),
                     self._distance,
-                    apart[0],
-                    100 * apart[1],
+                    in_parameters,
+                    100 * share_of_norm,
                 )
 
 
-def _sound(predictions: bytes) -> bytes | None:
+def _if_comparable(predictions: bytes) -> bytes | None:
     """Returns None for the predictions of a diverged model, which cannot be compared."""
     with suppress(PeerError):
         unpack_predictions(predictions)

@@ -1,4 +1,9 @@
-"""The arithmetic that ends a round of gossip. It runs in the worker thread."""
+"""The arithmetic that ends a round of gossip. It runs in the worker thread.
+
+During a round, partners exchange the parameters from which it started (Mix1). At its end they may
+exchange outer gradients too (Mix2). To *cut* a round is to stop the learner and encode our side of
+Mix2. A `Swap` holds our vector and the partners' vectors of one such exchange.
+"""
 
 from math import sqrt
 
@@ -28,6 +33,8 @@ class GossipOuterStep:
     without a Mix2                  `continuation`, then `finish`
     Mix2 of outer gradients         `cut`, then `finish_cut`
     Mix2 with the partners of Mix1  `cut_for_partners`, then `finish_with_partners`
+
+    `average` instead ends the whole run, with the mean of the members' final models.
     """
 
     def __init__(self, replica: Replica, vectors: Vectors, settings: MixSettings) -> None:
@@ -57,13 +64,13 @@ class GossipOuterStep:
         state, mixed = self._mixed_start(action)
         settings = self._settings
         rate = (action.outer_learning_rate or settings.learning_rate) * settings.unmixed_scale
-        return Continuation.of(_worker(state), mixed, rate, settings.momentum)
+        return Continuation.of(_as_worker_state(state), mixed, rate, settings.momentum)
 
     def finish(
         self, action: FinishRound, continuation: Continuation, local: Vector
     ) -> FragmentState:
         state = self._base(action)
-        after = continuation.finish(_worker(state), local, self._settings.momentum)
+        after = continuation.finish(_as_worker_state(state), local, self._settings.momentum)
         return make_finite_state(state, action.version, after.start, after.momentum)
 
     def cut(self, mix: MixId, local: Vector, partners: tuple[PeerId, ...]) -> Swap:
@@ -77,7 +84,8 @@ class GossipOuterStep:
         own = decode(payload, part.layout.size, wire)
         if self._settings.keeps_rest:
             gradient = part.put(gradient, candidate - own)
-        self._cuts[mix.fragment] = gradient, candidate - own if self._settings.error_decay else None
+        next_error = candidate - own if self._settings.error_decay else None
+        self._cuts[mix.fragment] = gradient, next_error
         swap = Swap(mix, own, partners)
         for peer in partners:
             swap.prepare(peer, payload, own)
@@ -101,7 +109,7 @@ class GossipOuterStep:
             mixed_part += part.take(unmixed)
         gradient = part.put(unmixed, mixed_part)
         rate = action.outer_learning_rate or settings.learning_rate
-        after = finish_round(_worker(state), mixed, gradient, rate, settings.momentum)
+        after = finish_round(_as_worker_state(state), mixed, gradient, rate, settings.momentum)
         finished = make_finite_state(state, action.version, after.start, after.momentum)
         if error is not None:
             self._errors[p] = action.version, error
@@ -116,7 +124,9 @@ class GossipOuterStep:
         starts = self._vectors.offered(MixId(action.fragment, action.round, "start"))
         gradient = state.anchor - local
         rate = action.outer_learning_rate or settings.learning_rate
-        result = finish_round(_worker(state), state.anchor, gradient, rate, settings.momentum).start
+        result = finish_round(
+            _as_worker_state(state), state.anchor, gradient, rate, settings.momentum
+        ).start
         swap = Swap(MixId(action.fragment, action.round, "outer"), gradient, action.partners)
         for peer in action.partners:
             difference = part.take(result - starts.arrived.get(peer, starts.own))
@@ -133,7 +143,7 @@ class GossipOuterStep:
         starts = self._vectors.offered(MixId(action.fragment, action.round, "start"))
         outers = self._vectors.offered(MixId(action.fragment, action.round, "outer"))
         rate = action.outer_learning_rate or settings.learning_rate
-        gossiped = finish_round(_worker(state), mixed, outers.own, rate, settings.momentum)
+        gossiped = finish_round(_as_worker_state(state), mixed, outers.own, rate, settings.momentum)
         start = complete_mix(
             gossiped.start,
             action.outers,
@@ -145,8 +155,11 @@ class GossipOuterStep:
         return make_finite_state(state, action.version, start, gossiped.momentum)
 
     def average(self, action: FinishRound) -> FragmentState:
-        """Returns the mean of the last mix. Vectors add as decoded and in the order of names, so
-        that all who have the same ones get the same bits."""
+        """Returns the mean of the members' final models, which the last mix has exchanged.
+
+        Every vector, even our own, is decoded from its payload and added in the order of the peer
+        ids. Members that have the same payloads thus get identical results.
+        """
         state = self._base(action)
         wire = self._settings.last_wire
         verify_digest(state)
@@ -163,6 +176,7 @@ class GossipOuterStep:
         return make_finite_state(state, action.version, mean, np.zeros_like(mean))
 
     def _with_error(self, mix: MixId, gradient: Vector) -> Vector:
+        """Adds what the previous round's Mix2 left unsent, if this round follows from that one."""
         match self._errors.get(mix.fragment):
             case (version, error) if version == mix.round:
                 return candidate_of(error, gradient, self._settings.error_decay)
@@ -188,5 +202,5 @@ class GossipOuterStep:
         return state
 
 
-def _worker(state: FragmentState) -> WorkerState:
+def _as_worker_state(state: FragmentState) -> WorkerState:
     return WorkerState(state.anchor, state.momentum)

@@ -77,7 +77,10 @@ class MixSettings:
     unmixed_scale: float = 1.0
     """The factor on the outer learning rate for tensors that have no Mix2."""
     keeps_rest: bool = False
-    """Whether what Mix2 did not send enters our own outer step, instead of a later Mix2."""
+    """Whether the values that a sparse Mix2 leaves out enter our own outer step at once.
+
+    Otherwise they wait in an error buffer for a later Mix2.
+    """
     last_wire: WireFormat | None = None
     """The codec of the last mix, in a run that has one."""
     has_partner_mix2: bool = False
@@ -213,7 +216,8 @@ class Vectors:
         # All partners get the same "local" payload, so it is encoded once, under our own id.
         to = self._settings.me if mix.part == "local" else peer
         base = held if mix.part == "start" else None
-        if to not in swap.coded or swap.coded[to][0] != base:
+        is_encoded = to in swap.coded and swap.coded[to][0] == base
+        if not is_encoded:
             swap.coded[to] = base, await self._storage.compute(self._encode, swap, to, base)
         _, (vector, decoded) = swap.coded[to]
         swap.arrived[peer] = decoded
@@ -237,8 +241,11 @@ class Vectors:
     async def take(
         self, mix: MixId, peer: PeerId, vector: MixVector, held: tuple[int, Vector] | None
     ) -> None:
-        """Decodes and validates a partner's vector, or raises PayloadError. `held` is the base that
-        the request named, which may have been evicted since."""
+        """Decodes, validates and stores a partner's vector. Raises PayloadError.
+
+        `held` is the partner's earlier vector that our request named, with its round. The caller
+        passes it in, because it may have been evicted from `_held` during the request.
+        """
         base = held[1] if held and vector.held is not None else None
         theirs = await self._storage.compute(self._decode, mix, vector.payload, base)
         swap = self._swap(mix)

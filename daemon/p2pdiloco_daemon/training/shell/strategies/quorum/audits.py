@@ -69,7 +69,11 @@ class Audits:
         post(events.MergeAudited(record, flaw))
 
     def _is_owed(self, action: actions.AuditMerge) -> bool:
-        """Returns whether the synchronizer was asked for the inputs while it had to keep them."""
+        """Returns whether the synchronizer is to blame if the audit cannot get its inputs.
+
+        That is so if it was among the peers asked, and the merge is so recent that it must still
+        keep them.
+        """
         record = action.record
         fragment = self._shell.node.read.fragment(record.fragment)
         age = max(fragment.version, fragment.newest_seen) - record.version

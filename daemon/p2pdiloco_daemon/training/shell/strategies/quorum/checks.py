@@ -61,7 +61,7 @@ class Checks:
         if not self._shell.node.read.progress().is_ending:
             return False
         self._storage.flush()
-        await self._storage.disk.run(lambda: None)  # The writes are queued before this.
+        await self._storage.disk.run(lambda: None)  # This waits for the writes queued before it.
         return bool(self._storage.disk.error)
 
     async def evaluate(self) -> None:

@@ -1,4 +1,9 @@
-"""Holds the contributions of the rounds that this node runs, and computes their merges."""
+"""Holds the contributions of the rounds that this node runs, and computes their merges.
+
+The synchronizer pulls contributions (`add`), computes the new state (`merge`), and then makes that
+state the current one (`commit`). In a large swarm, the leader of a *group* first merges its
+members' contributions into one (`aggregate`), which it then offers like its own.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -22,7 +27,7 @@ class Merge:
     digest: str
     state: FragmentState
     delta: EncodedVector
-    """The open payload, which the error buffer reads after the commit."""
+    """The payload as a vector that can be decoded. The error buffer needs it after the commit."""
     norm: float = 0.0
     discounted: int = 0
 
