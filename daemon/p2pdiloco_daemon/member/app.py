@@ -7,7 +7,12 @@ shell, and `learning.py` the learner with its workload. The parts are torn down 
 None of them imports this module.
 
 `run_node` gets the run's spec, checks that this machine can take part, and calls `_train`, which
-builds the rest.
+builds the rest. The other functions are the background tasks, and the ways in which a node ends:
+
+- It finishes with the run, and prints the scores (`_until_finished`).
+- It has come too late to get the final model (`_leave_if_too_late`). Before it has a core, it
+  learns of the run's end from the *seal*, the bootstrap peer's statement of the final model.
+- In either case it deletes the *rows*, its copy of the owner's training data (`_hold_rows`).
 """
 
 import asyncio
@@ -180,7 +185,7 @@ async def _train(context: NodeContext, signed: SignedSpec, learning: Learning) -
             provisioner = await _until_stopped(provisioning, context.stop)
         seal = await watch.seal()
         rows = await asyncio.to_thread(OwnersRows.held_in, directory, signed.spec)
-        if provisioner is None:
+        if provisioner is None:  # The node was stopped before it had its files.
             if rows and seal and seal.holds_under(context.orders):
                 await asyncio.to_thread(rows.delete)
             return

@@ -1,8 +1,9 @@
 """Lets a member that still downloads hear of the run's end, and leave if it has come too late.
 
-A core hears the seal in heartbeats, but it starts only once the node has its files. Until then the
-node asks the bootstrap peer, and keeps the answer in DIR/seal.json. It goes on downloading for as
-long as that peer stays, because it can then still get the final model.
+The *seal* is the bootstrap peer's statement that the run has ended, and with which model. A core
+hears it in heartbeats, but starts only once the node has its files. Until then the node asks the
+bootstrap peer, and keeps the answer in DIR/seal.json. It goes on downloading for as long as that
+peer stays, because it can then still get the final model. After that, the node is *stranded*.
 """
 
 import asyncio

@@ -2,7 +2,7 @@
 
 `p2pdiloco export --ollama` does that in a child process, so both commands have the same rules. As
 with `train`, the request is remembered until the run's result is in Ollama. With `--follow` it
-stands for the next runs too, so each run's directory notes what Ollama has got of it.
+also applies to the next runs, so each run's directory notes which of its models Ollama has got.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.run_result import has_result
 
 STOP_S = 5.0
-"""How long an export that is stopped gets to remove its files. The next one would remove them."""
+"""The time that a stopped export gets to remove its files. A later export removes any rest."""
 STOPPED_CODE = 130
 
 logger = logging.getLogger(__name__)
@@ -95,7 +95,7 @@ def is_in_ollama(directory: Path) -> bool:
 
 
 def _note_delivery(options: JoinOptions) -> None:
-    """Forgets the request, unless it stands for the next runs, or the result has yet to come."""
+    """Forgets the request, unless it applies to the next runs, or the result has yet to come."""
     with logging_store_errors():
         if options.follow:
             note_in_ollama(options.directory)

@@ -1,4 +1,11 @@
-"""Moves a member's node to the next run of its membership, and tells its user. All calls block."""
+"""Moves a member's node to the next run of its membership, and tells its user. All calls block.
+
+The change has two steps: the new spec is *staged* on disk, and `enter_next_run` then sets the old
+run's state aside. Every start calls the second step, which completes an interrupted change.
+
+The node's old model may be ahead of the one from which the owner has gone on. That is its *lead*,
+of which the user and the owner are told.
+"""
 
 import logging
 import shlex

@@ -41,6 +41,7 @@ def own_data_spec(
     unused = sorted({*named, *others} & {*task.traits.foreign_data_keys})
     if unused:
         raise UserError(f"this run's task has no use for data.{unused[0]}; leave it out")
+    # The owner's decisions on doubtful rows do not apply to these files, so they are reset.
     of_run = of_run.model_copy(update={key: getattr(DataSpec(), key) for key in ROW_KEYS})
     data = _validated(dict(of_run) | others)
     if task.traits.classifies_images:
@@ -48,6 +49,7 @@ def own_data_spec(
     cache = SampleCache()
     if not named and _applies(data, task, cache):
         return data, []
+    # The run's columns do not apply, so its description of the table is dropped and made anew.
     shared = of_run.model_dump(exclude=_TABLE_KEYS)
     data = _validated(shared | {"class_names": True} | others)
     if task.traits.takes_pictures:
@@ -84,8 +86,10 @@ def _validated(values: Mapping[str, object]) -> DataSpec:
 def _applies(data: DataSpec, task: TaskDefinition, cache: SampleCache) -> bool:
     """Returns whether the files have the columns that the run names, or its task needs none."""
     traits = task.traits
-    if traits.reader != TaskTraits().reader and not traits.takes_pictures:
+    has_own_reader = traits.reader != TaskTraits().reader
+    if has_own_reader and not traits.takes_pictures:
         return True  # An extension reads formats of its own.
+    # Each entry lists the columns of one table that the run can read. One match is enough.
     tables = [*Shapes(data).named, *data.other_tables]
     if data.image_column:
         answer = (data.completion_column,) if data.completion_column else ()

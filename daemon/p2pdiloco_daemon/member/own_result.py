@@ -1,10 +1,14 @@
 """Evaluates the base and the final model on a member's own data, which nobody else can do.
 
-A new adapter follows from the seed, so its base is evaluated at the end, even by a late member. No
-member keeps any other first weights. It then evaluates the first model that it gets. Scores are
-stored beside the shards, with which they are removed if the data changes.
+The final model is compared with a *baseline*. If the run's first weights can be derived from its
+seed, as a new adapter's can, the baseline is computed at the end, even by a member that came late.
+Otherwise the member evaluates the first model that it gets, since it does not keep those weights.
 
-Both models also respond to the general chats. That result stays on this machine.
+`keep_lowest` tracks the lowest held-out loss during the run. A clear *rise* from it to the final
+loss shows overfitting. Both models also respond to the *general chats*, everyday questions that
+reveal forgetting. That result stays on this machine.
+
+Scores are stored beside the shards, with which they are removed if the data changes.
 """
 
 import asyncio
@@ -125,10 +129,11 @@ class OwnResult:
         self._is_hidden = is_hidden
         self._folder = RunFiles.in_directory(self._storage.store.directory).data
         self._evaluated_model: int | None = None
+        """The `model_tag` of the last final model that was evaluated."""
         self._outcome: MemberResult | str = _EVALUATING
         """The result of that model, or why there is none."""
         self._count: Count | None = None
-        """Names the model that is being evaluated for the result, as one of its parts."""
+        """The progress bar's label, and which of the one or two models is being evaluated."""
         self._work = CountFollower()
         self._general: StoredGeneral | None = None
 
@@ -217,7 +222,10 @@ class OwnResult:
 
     @property
     def _has_missed_the_run(self) -> bool:
-        """Whether the node came to train, and is still in its first load. Nobody waits for that."""
+        """Whether the node joined before the end, but its learner is still loading the model.
+
+        The node then leaves without a result, and does not wait for the load.
+        """
         node = self._shell.node
         has_begun = self._learner.is_up or node.tokens.processed > 0
         return node.read.progress().was_here_before_end and not has_begun
@@ -254,7 +262,10 @@ class OwnResult:
         )
 
     async def _rise(self) -> Rise | None:
-        """Compares the final model with the lowest loss, on examples that it has just done."""
+        """Returns the rise from the lowest loss to the final model's, if it is clear.
+
+        This costs little, because the learner remembers the examples that it has just evaluated.
+        """
         lowest = await read_lowest(self._folder)
         if lowest is None:
             return None

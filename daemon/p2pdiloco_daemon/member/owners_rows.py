@@ -1,4 +1,4 @@
-"""Deletes a member's copy of the owner's rows once the run is over.
+"""Deletes a member's copy of the owner's *rows*, its training data, once the run is over.
 
 A mark among the run's files says that the rows are not wanted. It is written first, so the next
 start completes a deletion that was interrupted, and fetches no rows. If the run resumes, the mark
@@ -42,7 +42,7 @@ class OwnersRows:
         return cls(RunFiles.in_directory(directory), rows) if rows else None
 
     async def until_unneeded(self, shell: NodeShell) -> None:
-        """Returns once the node has finished a run that is over, or at once without the rows."""
+        """Waits until the run is over and the node has finished, unless the rows are deleted."""
         if not await asyncio.to_thread(self.files.are_rows_deleted):
             await shell.changes.until(lambda: shell.finished.is_set() and is_over(shell))
 

@@ -1,4 +1,8 @@
-"""Fetches the result of a finished run from its owner, for a member."""
+"""Fetches the result of a finished run from its owner, for a member.
+
+The result has the owner's scores, and names the weights that it has chosen (`run_result.py`).
+`ResultFetch.run` polls for it in the background, and must be running for `wait` to see it arrive.
+"""
 
 import asyncio
 import logging
@@ -48,7 +52,7 @@ class ResultFetch:
         self._held: Result | None = None
         self._held_tag = "none"
         self._is_coming = True
-        """Whether the result is worth waiting for, by the last attempts."""
+        """Whether the last attempt to fetch the result suggests that it will still come."""
         self._num_failures = 0
         self._is_awaited = False
         self._changes = Changes()

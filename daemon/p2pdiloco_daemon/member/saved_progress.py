@@ -1,4 +1,8 @@
-"""Reads how far the model in a peer's directory is trained, and whether it is final."""
+"""Reads how far the model in a peer's directory is trained, and whether it is final.
+
+The peer need not be running. Its progress comes from the heads of its log, the owner's orders, and
+the core's saved state. A directory of an earlier release is read through `OldLog`.
+"""
 
 import json
 from collections.abc import Sequence
@@ -77,7 +81,7 @@ def read_progress(peer: LocalPeer, spec: RunSpec, log: OrderLog, has_ended: bool
     heads = old.heads() if old else list(saved_heads(directory))
     tokens = min((head.weight.tokens_total for head in heads), default=0)
     if spec.sync.gossips:
-        tokens = _tallied(directory) // spec.sync.num_fragments
+        tokens = _gossiped_tokens(directory) // spec.sync.num_fragments
     tokens += spec.initial_tokens
     end = log.end_instead_of(spec.end_tokens)
     has_its_tokens = end is not None and tokens >= end
@@ -122,7 +126,10 @@ def _is_final(directory: Path, old: OldLog | None, heads: Sequence[SavedHead]) -
 
 
 def _knows_of_seal(directory: Path, log: OrderLog) -> bool:
-    """Returns whether the node has heard of a seal, through its core or before it had one."""
+    """Returns whether the node has a seal, the bootstrap peer's statement that the run has ended.
+
+    The core saves one, and a node that had no core yet keeps it in a file of its own.
+    """
     seals = []
     with suppress(*DAMAGE):
         seals.append(SEAL.validate_python(_saved_core(directory)["seal"]))
@@ -136,8 +143,8 @@ def _saved_core(directory: Path) -> Any:
     return json.loads((directory / NODE_FILE).read_bytes())["core"]
 
 
-def _tallied(directory: Path) -> int:
-    """Returns the tokens in a gossiping peer's tally, summed over the fragments."""
+def _gossiped_tokens(directory: Path) -> int:
+    """Returns the tokens that a gossiping peer knows the swarm has trained, once per fragment."""
     with suppress(*DAMAGE):
         return sum(int(count) for _, count in _saved_core(directory)["tally"])
     return 0

@@ -2,6 +2,9 @@
 
 Heartbeats cannot do that, because they begin only once the node has its files. A report is sent
 only over a connection that exists, so an absent owner costs no dials.
+
+A report has a *stage*, such as fetching or training, and may name an *obstacle*, such as a full
+disk. Both are derived from the causes of the status's findings, or from the error that ends a node.
 """
 
 import asyncio
@@ -103,7 +106,7 @@ class StageSender:
 
     def __init__(self, exchange: Exchange, peer: str, is_connected: Callable[[], bool]) -> None:
         self.lead: Lead | None = None
-        """What every report says of the node's model of an earlier run."""
+        """How far the node's model of the previous run is ahead of the owner's, if it is."""
         self._exchange = exchange
         self._peer = peer
         self._is_connected = is_connected
@@ -118,7 +121,8 @@ class StageSender:
             report = read()
             # The peer's absence may be the obstacle, so only the time since its return counts.
             obstacles.append(report.obstacle if self._is_connected() else None)
-            if None in obstacles:
+            has_lasted = None not in obstacles
+            if not has_lasted:
                 report = report.model_copy(update={"obstacle": None})
             if not self._is_connected():
                 sent = None  # The peer may have restarted.
@@ -138,7 +142,7 @@ class StageSender:
                 await self._exchange.hand(self._peer, STAGE_PATH, body)
         except OSError as error:
             logger.debug("cannot tell the bootstrap peer this node's stage: %r", error)
-            return isinstance(error, Refused)  # A refusal is an answer, so it is not asked anew.
+            return isinstance(error, Refused)  # A refused report is not retried at once.
         return True
 
 

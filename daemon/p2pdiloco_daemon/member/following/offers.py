@@ -1,7 +1,8 @@
 """Chooses among the runs that the owner's rendezvous offers. All calls block.
 
-A run that cannot go on here is set aside, so that `join --follow` waits for another. The notes on
-that last only as long as the command, so typing it again tries the run again.
+The *rendezvous* is the service on the owner's machine that gives a member its invites to new runs.
+A run that cannot go on here is *set aside*, so that `join --follow` waits for another. The note
+that says so lasts only as long as the command, so typing it again tries the run again.
 """
 
 import logging
@@ -109,19 +110,18 @@ def pass_over(state: ControlState, membership_id: str, directory: Path, error: E
     """
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
-    may_pass = not isinstance(error, UserError) or failed_start(error, directory, None, 0.0)
+    is_temporary = not isinstance(error, UserError) or failed_start(error, directory, None, 0.0)
     name = LocalPeer.read(directory).name
     what = f"the run {name}" if name else "the owner's new run"
     logger.warning("this machine passes over %s: %s", what, error)
     why = " ".join(redacted(str(error)).split()).encode(errors="backslashreplace").decode()
     reason = f"This machine has passed over {what}: {why[:REASON_CHARS_MAX].rstrip('.')}."
-    set_aside(
-        state, membership_id, SetAside(reason, time.time() + SET_ASIDE_S if may_pass else None)
-    )
+    retry_at = time.time() + SET_ASIDE_S if is_temporary else None
+    set_aside(state, membership_id, SetAside(reason, retry_at))
 
 
 def pass_over_if_too_large(state: ControlState, membership_id: str, directory: Path) -> None:
-    """Passes the run over in place of the pause that its need for memory would cause."""
+    """Sets the run aside if it exceeds the limit on memory, where other nodes would pause."""
     record = state.record
     needed_bytes = record.standing.needed_bytes
     limit_bytes = record.limits.memory_bytes
@@ -140,7 +140,8 @@ def _run_without_result(runs: list[OfferedRun], own: NodeDirectory) -> OfferedRu
     for run in runs:
         if why_ended(run.directory) != "finished" or not _is_free(run, own):
             continue
-        if (run.directory / SPEC_FILE).exists() and not has_result(run.directory):  # not removed
+        is_removed = not (run.directory / SPEC_FILE).exists()
+        if not is_removed and not has_result(run.directory):
             return run
     return None
 

@@ -1,4 +1,8 @@
-"""Watches over a run of `join --follow`, which must not keep the machine from the next one."""
+"""Watches over a run of `join --follow`, which must not keep the machine from the next one.
+
+`take_stock` refuses a run whose downloads exceed the traffic limit. `leave_if_given_up` leaves one
+that its owner has abandoned. Either run is *set aside*, and the machine waits for another.
+"""
 
 import asyncio
 import math
@@ -77,7 +81,8 @@ async def leave_if_given_up(node: NodeParts, options: JoinOptions, stop: asyncio
 async def take_stock(spec: RunSpec, store: FileStore, control: Controller) -> None:
     """Links the files that earlier runs have fetched, so that no limit counts them again.
 
-    Raises TrafficError if a node that has not trained yet could not even fetch the others.
+    Raises TrafficError if the node has not trained yet, and its remaining downloads exceed what is
+    left of the traffic limit.
     """
     directory = store.root.parent
     followed = await asyncio.to_thread(FollowedRuns.read, directory)
@@ -106,6 +111,7 @@ def _download_bytes(spec: RunSpec, missing: list[RunFile]) -> int:
 
 
 def _has_moved_on(answer: Answer | None, node: NodeParts) -> bool:
+    """Returns whether the owner no longer offers our run, but another that this machine wants."""
     runs = offered_runs(answer, node.node_dir) if answer else []
     if any(run.membership_id == node.node_dir.membership_id for run in runs):
         return False

@@ -117,7 +117,8 @@ class FirstStates:
         async with asyncio.TaskGroup() as group:
             for peer in peers[:PEERS_ASKED_MAX]:
                 group.create_task(ask(peer), name=f"asking {peer}")
-        if not any(versions) or any(is_replayable):
+        has_merged = any(versions)
+        if not has_merged or any(is_replayable):
             return None
         return f"the run has moved too far from the hub's weights (version {max(versions)})"
 

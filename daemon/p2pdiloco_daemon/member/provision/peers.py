@@ -2,6 +2,9 @@
 
 Only the whole file has a digest. If a file from several sources turns out to be corrupt, it is
 fetched again from one donor at a time, which reveals who sends wrong bytes.
+
+A *donor* is a peer that has the file, and `Donors` finds them. `PeerFetcher` holds one *segment* of
+the file in memory at a time, and its donors send that segment in smaller *chunks*.
 """
 
 import asyncio
@@ -120,7 +123,7 @@ class PeerFetcher:
     async def _download(self, file: RunFile) -> set[str]:
         """Completes the partial file, and returns where its bytes came from."""
         offset = await self._store.resume_offset(file)
-        sources = {KEPT} if offset else set()
+        sources = {KEPT} if offset else set()  # `KEPT` stands for the bytes of an earlier attempt.
         with self._report.working(f"Fetching {file.name}", is_transfer=True) as progress:
             progress(offset, file.num_bytes)
             for start in range(offset, file.num_bytes, SEGMENT_BYTES):
@@ -176,7 +179,7 @@ class PeerFetcher:
             while not has_ended:
                 await asyncio.wait((gathering,), timeout=WRITE_EVERY_S)
                 has_ended = gathering.done()
-                while num_written in body.donors:
+                while num_written in body.donors:  # Its keys are the chunks that have arrived.
                     await self._store.append(file, memoryview(body.data)[body.span(num_written)])
                     self._report.set_problem(None)
                     num_written += 1

@@ -1,4 +1,8 @@
-"""The child process that turns a member's own files into shards, unless those are up to date."""
+"""The child process that turns a member's own files into shards, unless those are up to date.
+
+A *receipt* records the inputs and the digests of the shards. While both still match, the shards are
+kept, and the report on the data is repeated from the receipt.
+"""
 
 import hashlib
 import json
@@ -59,19 +63,20 @@ def update_shards(
     try:
         inputs = _fingerprint(data, files.root, settings)
     except UserError:
-        # `train FILE` resumes even without the owner's files. Other members can name theirs anew.
+        # The files are gone. The owner's `train FILE` resumes on its shards, but a member gets the
+        # error, since it can name other files with `--data`.
         is_member = (files.root.parent / JOIN_FILE).exists()
         if is_member or not _has_shards(files):
             raise
         return ["the files are gone, so the node trains on the examples that it has made of them"]
-    kept = _kept(data, files.root)
+    kept = _digest_of_kept_paths(data, files.root)
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
         is_same = receipt["inputs"] == inputs and receipt["kept"] == kept
         are_images = task_traits(task).classifies_images
-        # Only tokenizing can make the record by which the node prompts the model.
-        has_record = are_images or (files.root / OWN_CONVENTIONS_FILE).exists()
-        if is_same and has_record and _has_shards(files):
+        # The conventions say how to prompt the model, and only tokenizing writes them.
+        has_conventions = are_images or (files.root / OWN_CONVENTIONS_FILE).exists()
+        if is_same and has_conventions and _has_shards(files):
             done = "read" if are_images else "tokenized"
             return [*receipt["lines"], f"the files have not changed and were not {done} again"]
     data, notes = own_data_spec(data, task_definition(task), settings)
@@ -174,7 +179,7 @@ def _fingerprint(data: DataSpec, directory: Path, settings: Sequence[str]) -> st
     return digest.hexdigest()
 
 
-def _kept(data: DataSpec, directory: Path) -> str:
+def _digest_of_kept_paths(data: DataSpec, directory: Path) -> str:
     """Returns a digest that changes if an edit of a `.gitignore` leaves out other files."""
     paths: list[Path] = []
     with suppress(UserError):  # The reader says so if nothing is left.

@@ -25,7 +25,7 @@ class Resources:
     budget_bytes: int
     """The host memory that it shares with the learner."""
     executor: YieldingThread
-    """The daemon's worker thread, which merges, and copies tensors to it."""
+    """The daemon's thread for merges, which also copies the weights to the worker."""
 
 
 class Workload(WorkloadReport):
