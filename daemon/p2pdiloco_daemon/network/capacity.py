@@ -1,5 +1,8 @@
-"""Measures the uplink's capacity by sending the probes that `p2pdiloco.bandwidth.capacity`
-plans."""
+"""Measures the uplink's capacity by sending the probes that `p2pdiloco.bandwidth.capacity` plans.
+
+A *probe* is a series of timed uploads of filler bytes. Its *width* is the number of peers that
+receive it at once. A `CapacityMeter` decides when to probe, and keeps the estimate.
+"""
 
 import asyncio
 import logging
@@ -50,7 +53,8 @@ async def measure_capacity(
     def announce_within_cap(estimate: float) -> None:
         nonlocal last_estimate
         last_estimate = estimate
-        announce(min(filter(None, (estimate, uplink.allowed)), default=0.0) / 1e6)
+        known_rates = filter(None, (estimate, uplink.allowed))  # 0 and None mean unknown or no cap.
+        announce(min(known_rates, default=0.0) / 1e6)
 
     def width() -> int:
         return max(1, min(WIDTH_MAX, num_served()))
@@ -118,7 +122,8 @@ async def _measure(
             return
         meter.finish(probe, now())
         is_confirmed = probe.rate is not None and not meter.is_in_doubt
-        if meter.latest and (is_confirmed or not before or meter.estimate != before):
+        is_news = not before or meter.estimate != before
+        if meter.latest and (is_confirmed or is_news):
             uplink.measured(meter.latest)
         if meter.estimate != before:
             mbit = 8e-6 * min(meter.estimate, allowed or inf)
@@ -142,4 +147,5 @@ async def _run(probe: Probe, exchange: Exchange) -> None:
         async with asyncio.TaskGroup() as uploads:
             for peer in probe.receivers:
                 uploads.create_task(upload(peer, piece, took_s), name="probe")
-        probe.answered_by(took_s, max(0.0, exchange.throttle.written_bytes - expected))
+        other_traffic_bytes = max(0.0, exchange.throttle.written_bytes - expected)
+        probe.answered_by(took_s, other_traffic_bytes)

@@ -106,7 +106,7 @@ class Chunk:
     total_bytes: int
     """The size of the whole body."""
     place: memoryview
-    """The destination, which has the length of the piece."""
+    """The destination, which has the length of the chunk."""
     idle_timeout_s: float
     progress: Callable[[int], None]
     """Called whenever bytes arrive, with the number received so far."""

@@ -8,7 +8,7 @@ p2pd can neither cap what it relays nor stop relaying. It is therefore also repl
 or traffic limit begins or ends.
 
 `Network` also answers the status's questions about the current host, and reacts to another process
-with this node's key (`membership.key_use`). Of two members with one key, the later one stops.
+with this node's key, a *twin* (`membership.key_use`). Of two such members, the later one stops.
 """
 
 import asyncio
