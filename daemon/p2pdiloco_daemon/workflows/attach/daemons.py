@@ -94,7 +94,10 @@ class OwnDaemon:
             self._process.wait()
 
     def let_go(self) -> int | None:
-        """Releases a bootstrap peer, and waits until it has left. Returns its pid if it stays."""
+        """Releases a bootstrap peer, and waits until it has exited or has said that it stays.
+
+        Returns its pid if it stays for other members, and otherwise None.
+        """
         self.release()
         deadline = time.monotonic() + LEAVE_S
         while self._process.poll() is None and time.monotonic() < deadline:
@@ -108,6 +111,7 @@ class OwnDaemon:
         if event.kind == "staying":
             self._stays.set()
         elif event.kind == "warning":
+            # Warnings that differ only in their numbers are of one kind.
             kind = re.sub(r"\S*\d\S*", "", event.text)
             if kind not in self._kinds_warned and len(self._kinds_warned) < WARNINGS_MAX:
                 self._kinds_warned.add(kind)

@@ -195,8 +195,8 @@ class Leader:
                 "not merged"
             )
         elif self._problem and self._session.server.has_model:
-            lost = f", and the run's weights have replaced the last {self._num_unmerged} steps"
-            lost = "" if self.is_held else lost
+            replaced = f", and the run's weights have replaced the last {self._num_unmerged} steps"
+            lost = "" if self.is_held else replaced
             self._say(f"attached again{lost}; status page at {self.page_url}")
             self._problem = None
             self._num_unmerged = 0
@@ -250,7 +250,7 @@ class _Session:
     @property
     def num_pending(self) -> int:
         """The steps that are not known to be merged."""
-        awaited = 0 if self.linger.is_merged else self._num_last_steps or 0
+        awaited = 0 if self.linger.is_merged else (self._num_last_steps or 0)
         return max(awaited, *self.local.steps)
 
     def end_loop(self) -> None:

@@ -184,7 +184,9 @@ class NodeLink:
             self.daemon = None
             self._num_failures += 1
             self._start_at = now + backoff_s(RESTART_S[0], self._num_failures, RESTART_S[1])
-            if not self._port or _is_free(self._port):  # else another node was quicker to take it
+            # If another node was quicker to take the port, the restart simply gets a free one.
+            has_lost_port = self._port != 0 and not _is_free(self._port)
+            if not has_lost_port:
                 raise UserError(f"the node has ended: {reason}")
 
     def _has_left(self) -> bool:

@@ -1,4 +1,9 @@
-"""Writes the spec of a script's run, and runs its bootstrap peer."""
+"""What a training script does as a run's owner: it writes the run, and has it served.
+
+`new_run` and `write_run` turn the script's model into a spec file, initial weights and an owner's
+key. For `attach(start=FILE)`, `BootstrapPeer` then starts `p2pdiloco bootstrap FILE` as a child
+process, or finds the one that is running already, and gets the run's invite from it.
+"""
 
 import argparse
 import math
@@ -65,16 +70,21 @@ def write_run(path: Path, layout: ModuleLayout, values: dict[str, Tensor]) -> No
 
 
 def spec_text(path: Path, layout: ModuleLayout) -> str:
-    """Renders the run's spec, with a unique name because that names the bootstrap
-    peer's directory."""
+    """Returns the spec as TOML.
+
+    The run's name gets a random suffix, because the bootstrap peer's directory is named after it.
+    """
     stem = re.sub("[^a-z0-9]+", "-", path.stem.lower()).strip("-")[:50] or "run"
     is_dense = is_sent_whole(layout.num_values("trained"), layout.num_values("fixed"))
     trained = [layout.tensors[name] for name in layout.names("trained")]
     sizes = [math.prod(tensor.shape) for tensor in trained if not tensor.is_embedding]
-    num_special = (len(sizes) < len(trained)) + bool(layout.names("buffer"))
+    # The embeddings get one fragment of their own, and so do the buffers.
+    embedding_fragments = 1 if len(sizes) < len(trained) else 0
+    buffer_fragments = 1 if layout.names("buffer") else 0
+    num_extra_fragments = embedding_fragments + buffer_fragments
     name = f"{stem}-{secrets.token_hex(3)}"
     module = path.with_suffix(".safetensors").name
-    return draft_text(script_draft(name, module, sizes, num_special, is_dense=is_dense))
+    return draft_text(script_draft(name, module, sizes, num_extra_fragments, is_dense=is_dense))
 
 
 class BootstrapPeer:
@@ -88,15 +98,16 @@ class BootstrapPeer:
         owner = read_owner(path)
         self._directory = chosen or bootstrap_peer_directory(draft.name, owner.public_key)
         self._key = owner_key_path(path)
-        self._since = time.time()
+        self._created_at = time.time()
         self._arguments = ["bootstrap", str(path), "--outlast", *options]
         self.daemon: OwnDaemon | None = None
+        """The peer's process, if this script has started it."""
         if chosen is None:
             remember_bootstrap_peer(self._directory)
 
     def invite(self) -> str | None:
         """Returns the invite, or None until the peer serves. Raises UserError if it has ended."""
-        if self.daemon is None and user_of(self._directory) is None:
+        if self.daemon is None and user_of(self._directory) is None:  # No peer runs there.
             self.daemon = OwnDaemon(self._arguments)
         if self.daemon is None:
             return self._invite_to_running_peer()
@@ -111,27 +122,37 @@ class BootstrapPeer:
         If other members continue, this returns a note for the owner. Call it after the script's
         node has left.
         """
-        if self.daemon and not self.daemon.invite:  # it may still be importing
-            self.daemon.ask_to_leave()
         if self.daemon:
-            pid = self.daemon.let_go()
-            follows = f"stays until the last has left (`kill {pid}` stops it)" if pid else ""
+            if not self.daemon.invite:  # It may still be importing, and then needs a signal.
+                self.daemon.ask_to_leave()
+            # Once released, the peer exits, unless `--outlast` keeps it for the other members.
+            staying_pid = self.daemon.let_go()
+            if not staying_pid:
+                return None
+            peer_does = f"stays until the last has left (`kill {staying_pid}` stops it)"
+        elif self._has_other_members(own_node):
+            peer_does = "follows their merges"
         else:
-            known = read_members(self._directory)
-            members = known.members if known and known.versions and not known.is_finished else ()
-            has_others = any(each.is_alive and each.peer != own_node for each in members)
-            follows = "follows their merges" if has_others else ""
-        if not follows:
             return None
         return (
             f"other members are still in the run, so this script's model is not the final one. The "
-            f"bootstrap peer {follows}; get the result with: p2pdiloco export model --from "
+            f"bootstrap peer {peer_does}; get the result with: p2pdiloco export model --from "
             f"{shlex.quote(str(self._directory))}"
         )
 
-    def _invite_to_running_peer(self) -> str | None:
+    def _has_other_members(self, own_node: str | None) -> bool:
+        """Returns whether the peer sees a live member besides `own_node` in an unfinished run."""
         known = read_members(self._directory)
-        if not (known and known.is_running and known.addresses and known.written_at > self._since):
+        # A peer that does not follow the merges has no `versions`.
+        members = known.members if known and known.versions and not known.is_finished else ()
+        return any(each.is_alive and each.peer != own_node for each in members)
+
+    def _invite_to_running_peer(self) -> str | None:
+        """Returns the invite of a peer that somebody else has started, or None until it serves."""
+        known = read_members(self._directory)
+        if not (known and known.is_running and known.addresses):
+            return None
+        if known.written_at <= self._created_at:  # The file may be left from an earlier start.
             return None
         signed = read_signed_spec(self._directory)
         if signed is None:  # The peer is still checking the run.

@@ -70,6 +70,10 @@ class OptimizerSteps:
         """Returns whether the step that `optimizer` has just taken ends an iteration.
 
         Call this after every step of an optimizer for which `is_own` is true.
+
+        If `last` is unknown or no longer steps, it is learnt from the order of the steps. In the
+        order A, B, A, the second step of A shows that a new iteration has begun, so B is `last`.
+        An optimizer of other parameters than those of `last` never takes its place.
         """
         if optimizer is self.last:
             self._counts.clear()
@@ -80,7 +84,8 @@ class OptimizerSteps:
         of_last = self._own_of(self.last) if self.last else set()
         if of_last and of_last.isdisjoint(self._own_of(optimizer)):
             return count >= STAND_IN_STEPS
-        if count > 1 and self._heir:  # a new iteration has begun, so the one before ended the last
+        has_new_iteration_begun = count > 1
+        if has_new_iteration_begun and self._heir:
             self.last = self._heir
             self._heir = None
             self._counts.clear()
@@ -117,7 +122,9 @@ class StepTokens:
         self.batches_tag = 0
         """A digest of the first batches. It is 0 until they are seen, and if they are all equal."""
         self._reported: int | None = None
-        self._sampled = self._num_calls = self._num_steps = 0
+        self._sampled = 0
+        """The tokens that the hooks have seen, summed over the sampled steps."""
+        self._num_calls = self._num_steps = 0
         self._digests: list[str] = []
         self._hooks = {
             id(module): module.register_forward_pre_hook(_sample, with_kwargs=True)
@@ -157,6 +164,7 @@ class StepTokens:
             self._hooks.popitem()[1].remove()
 
     def _count(self, module: nn.Module, inputs: object) -> None:
+        """Counts a call of a hooked module. The first module to be called keeps the only hook."""
         batch = _batch_in(inputs)
         if batch is None or id(module) not in self._hooks:
             return
@@ -217,6 +225,7 @@ def _entries(module: nn.Module, is_root: bool = True) -> Iterator[nn.Module]:
     is_container = type(module).forward is nn.Module.forward and "forward" not in vars(module)
     if not is_container:
         yield module
+    # A model with `_orig_mod` is the wrapper of torch.compile, whose parts are left alone.
     if is_container or (is_root and "_orig_mod" not in module._modules):
         for child in module.children():
             yield from _entries(child, is_root=False)

@@ -169,8 +169,9 @@ class Swarm:
         self.finished = bool(self._group.lead(self._greet))
         if self._group.leads:
             self._watch(optimizers)
+        # The handler that is registered last runs first, so ours runs before torch shuts down.
         atexit.unregister(_close_all)
-        atexit.register(_close_all)  # the last one runs first, while torch is still whole
+        atexit.register(_close_all)
 
     @property
     def invite(self) -> str | None:
@@ -246,7 +247,7 @@ class Swarm:
         leader = self._membership.leader
         assert leader
         for daemon in self._membership.daemons:
-            daemon.take_warnings()  # those of the wait are over
+            daemon.take_warnings()  # This discards those from the wait, which no longer apply.
         if not leader.is_finished:
             name = self._membership.spec.name
             has_overwritten = self._membership.has_overwritten
@@ -334,7 +335,8 @@ class Swarm:
             self._strays.note_weights()
         if leader.is_finished:
             return 0
-        if not adapts(self._membership.spec):  # its rounds wait for a few steps, however short
+        # Fixed rounds are due after a number of steps, however quick, so each must be reported.
+        if not adapts(self._membership.spec):
             return 1
         # The interval at most doubles, so a few quick steps cannot put the next call far off.
         return max(1, min(2 * self._num_steps, int(SERVE_PERIOD_S / step_s)))

@@ -69,6 +69,7 @@ class LastWeights:
             for name, each in module.named_parameters(recurse=False)
             if each.requires_grad
         ]
+        """For each trained parameter: its module's table, its name there, and the parameter."""
         self._sampled = _few_of([each for _, _, each in self._slots])
         self.note()
 
@@ -87,7 +88,7 @@ class LastWeights:
 
         `load_state_dict(assign=True)` replaces parameters in that way.
         """
-        return [p._version if held.get(name) is p else None for held, name, p in self._slots]
+        return [p._version if table.get(name) is p else None for table, name, p in self._slots]
 
 
 def sample_of(tensor: Tensor) -> Tensor:
@@ -136,6 +137,7 @@ class StrayChanges:
         trained = [each for each in tensors if each.requires_grad and not is_sharded(each)]
         self._probes = [_Probe(each, sample_of(each), each._version) for each in _few_of(trained)]
         self._unsaid = {"updates": on_updates, "jump": on_jump}
+        """The callbacks that have not been called yet."""
         self._hooks = [
             probe.parameter.register_post_accumulate_grad_hook(partial(self._after_pass, probe))  # type: ignore[no-untyped-call]
             for probe in self._probes
@@ -157,6 +159,12 @@ class StrayChanges:
             self._hooks.pop().remove()
 
     def _after_pass(self, probe: _Probe, parameter: Tensor) -> None:
+        """Checks a watched parameter after a backward pass.
+
+        The first pass after a step looks for a jump: a large write since that step, unless the
+        script also wrote after the step before. After many passes without a step, the parameter is
+        sampled, and compared two passes later. If it has moved, the script updates it unseen.
+        """
         probe.num_passes += 1
         if probe.num_passes == 1:
             is_written = parameter._version != probe.version
@@ -183,12 +191,14 @@ class Unmerged:
         self._model = model
         self._state = state
         self._say = say
-        self._names_then = set(ModuleState(model))
+        self._names_at_attach = set(ModuleState(model))
         # Batch normalization counts its batches, but by default reads the count nowhere.
         fixed = [name for name in state.fixed if not name.endswith("num_batches_tracked")]
         self._fixed = dict(zip(fixed, fingerprints(state[name] for name in fixed), strict=True))
         self._optimizers: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        """The number of parameters that each optimizer had when it was last checked."""
         self._told: set[int | str] = set()
+        """The ids and the names of the tensors that have been reported."""
         self._num_said: Counter[str] = Counter()
         self._next_scan_at = 0.0
 
@@ -202,7 +212,7 @@ class Unmerged:
             return
         self._optimizers[optimizer] = num
         if self._num_said[_OUTSIDE] < REPEATS_MAX:
-            self.scan(at_once=True)  # it has the names of those in the model
+            self.scan(at_once=True)  # Parameters that are in the model are reported by name.
             known = self._told | {id(tensor) for state in attached for tensor in state.values()}
             outside = [
                 p for p in parameters_of(optimizer) if p.requires_grad and id(p) not in known
@@ -232,7 +242,7 @@ class Unmerged:
         return names
 
     def _added(self) -> list[str]:
-        """Returns the names of the tensors that were added to the model since it was attached.
+        """Returns the names of the tensors that were added to the model, each only once.
 
         FSDP2 swaps a module's parameter objects, so in a sharded model only new names count.
         """
@@ -241,12 +251,12 @@ class Unmerged:
         except UserError:  # as for a lazy module, until its first call
             return []
         known = {id(tensor) for tensor in self._state.values()}
-        swaps = any(map(is_sharded, self._state.values()))
+        has_shards = any(map(is_sharded, self._state.values()))
         names = [
             name
             for name, tensor in now.items()
             if not (id(tensor) in known or name in self._told)
-            and (name not in self._names_then or (tensor.requires_grad and not swaps))
+            and (name not in self._names_at_attach or (tensor.requires_grad and not has_shards))
         ]
         self._told.update(names, (id(now[name]) for name in names))
         return names
