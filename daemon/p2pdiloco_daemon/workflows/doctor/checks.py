@@ -1,4 +1,8 @@
-"""Runs the doctor's checks, in an order that lets later checks use the results of earlier ones."""
+"""Runs the doctor's checks, in an order that lets later checks use the results of earlier ones.
+
+The network checks need a *visit*, in which the doctor connects to a peer of the run as a node
+would, but joins nothing; see `visit.py`.
+"""
 
 import asyncio
 import tempfile
@@ -124,12 +128,14 @@ def _visit(
             visitor = replace(_visitor(target, listen, Path(scratch)), relay_urls=relay_urls)
             return asyncio.run(visit(visitor, attempts, Path(scratch)))
     except* Exception as group:
+        # Our messages have the form "REASON; ADVICE".
         failure = import_failure(group)
         if failure:
             reason, _, advice = str(failure).rpartition("; ")
-        elif group.split((UserError, OSError, ImportError))[1]:
-            raise
         else:
+            _, unexpected = group.split((UserError, OSError, ImportError))
+            if unexpected:
+                raise
             reason, _, advice = one_line(group.exceptions[0]).partition("; ")
     return VisitReport(attempts=attempts, obstacle=(reason, advice or "install p2pdiloco again"))
 

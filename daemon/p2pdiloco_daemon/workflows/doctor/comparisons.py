@@ -1,8 +1,9 @@
 """Compares a device's results with the CPU's, and measures its speed, for `doctor --device`.
 
-It also checks and times each shortcut and each fit, as a `Variant`. Every variant computes the
-gradient of the same batch at the same weights. It is compared with a plainer variant on the same
-device, which differs from it in one respect.
+It also checks and times each fit, and each *shortcut*: an optimization that must not change the
+gradient, such as fused layers or packed rows. Each of these is a `Variant`. Every variant computes
+the gradient of the same batch at the same weights. It is compared with a plainer variant on the
+same device, which differs from it in one respect.
 """
 
 import gc
@@ -77,12 +78,12 @@ SAMPLE_PERIOD_S = 0.02
 """How often the process's memory is read, to find its peak on the CPU."""
 
 VARIANT_LENGTHS = (900, 500, 400, 360)
-"""The tokens of the examples in their batch. Two can be packed, and their tree is wide enough for
-attention by branches."""
+"""The lengths of the examples in the variants' batch. They let every shortcut apply: two examples
+can be packed into one row, and their prefix tree is wide enough for attention by branches."""
 VARIANT_PREFIX_TOKENS = 300
 
 ADAPTER_NOISE = 0.02
-"""The noise that is added to the adapter. While B is zero, A would have no gradient."""
+"""The noise that is added to the adapter. While LoRA's B is zero, A would have no gradient."""
 
 FLOAT32_ERROR_MAX = 0.01
 HALF_ERROR_MAX = 0.25
@@ -120,7 +121,7 @@ def compare_training(run: SampleRun, device: str, precision: Precision) -> Devia
     episodes = rewarded_episodes(run) if run.spec.rl else []
     reference = run.trainer("cpu", "4bit" if precision == "4bit" else "float32")
     trainer = run.trainer(device, precision)
-    losses = take_steps(trainer, episodes) - take_steps(reference, episodes)
+    loss_differences = take_steps(trainer, episodes) - take_steps(reference, episodes)
     wanted = weights_of(reference)
     errors = [
         np.linalg.norm(actual - expected) / np.linalg.norm(expected - first)
@@ -129,7 +130,7 @@ def compare_training(run: SampleRun, device: str, precision: Precision) -> Devia
         )
     ]
     found = {
-        "loss": float(np.abs(losses).max()),
+        "loss": float(np.abs(loss_differences).max()),
         "update": float(np.max(errors)),
         "merge": _merge_error(trainer, wanted),
     }
@@ -262,22 +263,25 @@ def fit_variants(run: SampleRun, device: str) -> list[Variant]:
     traits = traits_of(device)
     variants = [Variant("the plain path in float32", Fit("float32", len(VARIANT_LENGTHS)))]
 
-    def descend(name: str, fit: Fit, error_max: float, dequantizes: bool = False) -> Fit:
+    def add_variant(name: str, fit: Fit, error_max: float, dequantizes: bool = False) -> Fit:
+        """Adds a variant that is compared with the previous one, and returns its fit."""
         variants.append(Variant(name, fit, Shortcuts(), variants[-1], error_max, dequantizes))
         return fit
 
-    fit = descend(traits.half, Fit(traits.half, len(VARIANT_LENGTHS)), HALF_ERROR_MAX)
-    fit = descend("checkpointing", replace(fit, gradient_checkpointing=True), REPEATED_ERROR_MAX)
+    fit = add_variant(traits.half, Fit(traits.half, len(VARIANT_LENGTHS)), HALF_ERROR_MAX)
+    fit = add_variant(
+        "checkpointing", replace(fit, gradient_checkpointing=True), REPEATED_ERROR_MAX
+    )
     if find_spec("bitsandbytes"):
         fit = replace(fit, precision="4bit")
-        descend("dequantized 4 bits", fit, QUANTIZED_ERROR_MAX, dequantizes=True)
-        descend("4 bits", fit, REPEATED_ERROR_MAX)
+        add_variant("dequantized 4 bits", fit, QUANTIZED_ERROR_MAX, dequantizes=True)
+        add_variant("4 bits", fit, REPEATED_ERROR_MAX)
     if traits.shares_host_memory:
         return variants
-    fit = descend("offloading", replace(fit, offloads_activations=True), REPEATED_ERROR_MAX)
+    fit = add_variant("offloading", replace(fit, offloads_activations=True), REPEATED_ERROR_MAX)
     if fit.precision == "4bit":
         num_layers = config_sizes(run.spec).num_layers
-        descend("streaming", replace(fit, num_streamed_layers=num_layers), REPEATED_ERROR_MAX)
+        add_variant("streaming", replace(fit, num_streamed_layers=num_layers), REPEATED_ERROR_MAX)
     return variants
 
 
@@ -324,6 +328,7 @@ class _SameBatch:
 def _merge_error(trainer: LocalModel, wanted: Sequence[Vector]) -> float:
     """Writes the fragments in both ways that a merge does, and returns the largest error."""
     for p, values in enumerate(wanted):
+        # The result should be -values + 0.5 * (4 * values), which is `values`.
         trainer.overwrite_fragment(p, 4 * values)
         trainer.rebase_fragment(p, -values, 0.5, steps=0, tokens=0)
     return float(np.abs(np.concatenate(weights_of(trainer)) - np.concatenate(wanted)).max())

@@ -31,6 +31,8 @@ from p2pdiloco_daemon.workflows.doctor.target import Target
 CHECKS = (BOOTSTRAP_PEER, "clock", "reach", "upload")
 """The names of these checks in the JSON report."""
 
+_REACH_AND_UPLOAD = CHECKS[2:]
+
 CLOCK_TOLERANCE_S = 5.0
 """A larger clock difference gives a warning, as it does in a running node."""
 CLOCK_ERROR_MAX_S = 300.0
@@ -44,6 +46,7 @@ _PRIVATE = re.compile(
     r"/ip4/(127|10|192\.168|172\.(1[6-9]|2\d|3[01])|100\.(6[4-9]|[7-9]\d|1[01]\d|12[0-7]))\."
     r"|/ip6/(::1/|f[cde])"
 )
+"""Matches an address that the internet cannot reach: loopback, private, CGNAT or link-local."""
 
 NO_TUNNEL_ADVICE = (
     "check this machine's connection, and that its firewall lets HTTPS out; without a tunnel, a "
@@ -61,7 +64,7 @@ def network_findings(target: Target, report: VisitReport) -> list[Finding]:
         why = (
             "fix the run first" if target.problem else "this needs a peer that admits this machine"
         )
-        return [peer, clock, *skipped(CHECKS[2:], why)]
+        return [peer, clock, *skipped(_REACH_AND_UPLOAD, why)]
     upload = _upload(report.upload, target.upload_cap_bytes_per_s)
     reach = _reach(report.is_dialable, report.has_relay)
     if report.tunnel and report.tunnel.has_relay and not report.is_dialable:
@@ -89,13 +92,13 @@ def tunnel_findings(target: Target, report: VisitReport, why_untried: str | None
 
 
 def _bootstrap_peer(target: Target, report: VisitReport) -> Finding:
-    describe = _answer if report.peer else _silence
+    describe = _judge_answer if report.peer else _judge_silence
     level, text, advice = describe(target, report)
     attempts = tuple(map(Attempt.words, report.attempts))
     return Finding(BOOTSTRAP_PEER, level, text, advice, attempts)
 
 
-def _silence(target: Target, report: VisitReport) -> tuple[Level, str, str]:
+def _judge_silence(target: Target, report: VisitReport) -> tuple[Level, str, str]:
     """Returns the level, text and advice for a run in which no peer has answered."""
     if report.obstacle:
         return Level.PROBLEM, f"no handshake was tried: {report.obstacle[0]}", report.obstacle[1]
@@ -135,7 +138,7 @@ def _advice_for(attempts: tuple[Attempt, ...]) -> str:
     )
 
 
-def _answer(target: Target, report: VisitReport) -> tuple[Level, str, str | None]:
+def _judge_answer(target: Target, report: VisitReport) -> tuple[Level, str, str | None]:
     """Returns the level, text and advice for a run in which a peer has answered."""
     if report.failure:
         advice = "it may still be starting: try again, and then tell the owner"
@@ -151,7 +154,8 @@ def _answer(target: Target, report: VisitReport) -> tuple[Level, str, str | None
     else:
         assert report.spec
         text = f"answers and admits this machine to the run {report.spec.name}"
-    if report.peer != report.attempts[0].peer:
+    bootstrap_peer = report.attempts[0].peer  # Its addresses are tried first.
+    if report.peer != bootstrap_peer:
         return Level.WARNING, f"does not answer, but a member {text}", "tell the owner"
     return Level.OK, text, None
 
@@ -212,7 +216,7 @@ def _from_node(target: Target) -> list[Finding]:
     status = target.status
     if status is None or status["state"] in ("paused", "starting", "fetching"):
         state = f"is {status['state']}" if status else "does not answer"
-        return skipped(CHECKS[2:], f"only the running node can tell, and it {state}")
+        return skipped(_REACH_AND_UPLOAD, f"only the running node can tell, and it {state}")
     upload = Finding(
         "upload", Level.SKIPPED, "the node has not measured it, and a test would disturb the node"
     )

@@ -50,6 +50,7 @@ _RELAY = re.compile(
     r"(?:(?<=meets others at )|(?<=relayed by ))(?!the )[^\s;]+"
     r"|(?:(?<=answers \()|(?<=set aside \())[^)]+"
 )
+"""Matches the names of relays in a finding, by the words that stand before them."""
 _PUBLIC_SERVERS = frozenset(map(server_of, PUBLIC_RELAYS))
 
 
@@ -85,6 +86,7 @@ def anonymous(text: str) -> str:
 def connection_report(findings: Sequence[Finding]) -> str:
     """Returns the findings on the connection, without addresses, ids or the name of the run."""
     versions = ", ".join(f"{name} {_installed_version(name)}" for name in ("p2pdiloco", "iroh"))
+    # The advice is a finding's last line. Each gets a dummy one, so that it can be cut off.
     chosen = (replace(each, advice="-") for each in findings if each.check in _CONNECTION_CHECKS)
     lines = (line for finding in chosen for line in finding.lines()[:-1])
     body = _PEER.sub("peer", _RELAY.sub(_public_names_only, "\n".join(lines)))

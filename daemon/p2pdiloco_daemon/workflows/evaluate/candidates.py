@@ -1,6 +1,7 @@
 """The models to score: runs, exported folders, adapters, names on the hub, and their bases.
 
-A model is a `Checkpoint` and what is applied to it, so that adapters can share their loaded base.
+A model is a `Checkpoint` together with a `Change` that is applied to it, such as adding an adapter
+or setting a run's weights. Several models can thus share one loaded checkpoint.
 """
 
 import logging
@@ -53,7 +54,7 @@ from p2pdiloco_daemon.workflows.export.saved_models import base_model, result_of
 logger = logging.getLogger(__name__)
 
 type Change = Callable[[PreTrainedModel], AbstractContextManager[object]]
-"""Turns a loaded checkpoint into a certain model, for as long as a block lasts."""
+"""A context manager within which a loaded checkpoint is the model to score."""
 
 
 @dataclass(frozen=True)
@@ -71,19 +72,22 @@ class Candidate:
 
     name: str
     tokenizer: PreTrainedTokenizerBase
-    """The tokenizer whose template asks the model as it was trained."""
+    """The tokenizer, whose chat template writes prompts as in the model's training."""
     num_positions: int | None
     """The most tokens that the model can take, if it has such a limit."""
     checkpoint: Checkpoint
     applied: Change = nullcontext
     tasks: Sequence[Task] = ()
-    """Those of the runs on this machine that have trained the model, the last run first."""
+    """The task of each run on this machine that has trained the model, the newest run first."""
     base: Candidate | None = None
     """The model before its training, if that is known. It is asked with the same prompts."""
 
 
 def of_run(name: str, tasks: Sequence[Task], source: LocalPeer, run: LocalRun) -> Candidate:
-    """Returns the result of the first task's run, as `source` has it. Raises UserError."""
+    """Returns the result of `run`, as the peer `source` has it. Raises UserError.
+
+    `tasks` has the task of `run` first, and then those of the runs that it has continued.
+    """
     task = tasks[0]
     spec = task.spec
     if spec.model.module or not spec.traits.generates_text:
@@ -112,7 +116,7 @@ def of_run(name: str, tasks: Sequence[Task], source: LocalPeer, run: LocalRun) -
     model = Candidate(name, tokenizer, length, whole, partial(_with_weights, task, anchors), tasks)
     if not spec.model.checkpoint:
         return model
-    if source.is_node:  # A member keeps no first weights.
+    if source.is_node:  # A member does not keep the initial weights.
         return replace(model, base=_base_on_hub(repository, model))
     untrained = partial(_with_weights, task, base_model(spec, source.directory))
     return replace(model, base=replace(model, name=base_name, applied=untrained, tasks=()))
@@ -170,7 +174,7 @@ def _num_positions(source: str) -> int | None:
 
 
 def _load(source: str, device: str, genesis: GenesisSpec | None = None) -> PreTrainedModel:
-    """Loads a frozen model. It computes in float32 if that fits, so that no rounding decides."""
+    """Loads a frozen model. It uses float32 if that fits, so that rounding sways no score."""
     config = load_config(source)
     placement = place_model(config, 0, device) or ModelPlacement("cpu", "bf16")
     exact = replace(placement, precision="float32")

@@ -47,8 +47,10 @@ def evaluate(
             Outcome(job, own, overlap_with(job.model.tasks, job.rows, has_answers=rows.has_answers))
             for job, own in zip(jobs, scores, strict=True)
         ]
+    of_bases = outcomes[: len(bases)]
     of_named = outcomes[len(bases) :]
-    pairs = [(of_named[index], base) for base, (_, index) in zip(outcomes, bases, strict=False)]
+    # A base is compared with the first model on it, and each named model with all earlier ones.
+    pairs = [(of_named[index], base) for base, (_, index) in zip(of_bases, bases, strict=True)]
     pairs += [(later, earlier) for earlier, later in combinations(of_named, 2)]
     num_wrong = _write_misses(options.wrong, of_named, rows) if options.wrong else 0
     return Report(
@@ -72,7 +74,7 @@ def _opened(named: NamedRun | NamedModel, stack: ExitStack) -> Candidate:
 def _bases(named: Sequence[Job]) -> Iterator[tuple[Job, int]]:
     """Yields each base that is not named itself, with the index of the first model on it.
 
-    A base is asked as that model is.
+    A base is scored on that model's examples, so both get the same prompts.
     """
     names = {job.model.name for job in named}
     for index, job in enumerate(named):

@@ -36,6 +36,7 @@ def overlap_with(tasks: Sequence[Task], rows: TokenizedRows, *, has_answers: boo
         return Overlap()
     folders = (task.files.data for task in tasks)
     shards = [folder / shard_name(index) for folder in folders for index in shards_in(folder)]
+    # A row's probes are the byte strings to search for. One match means that it was trained on.
     probes_of = _last_prompt if has_answers else _passages
     probes = {index: probes_of(examples) for index, examples in rows.examples.items()}
     found: set[int] = set()
@@ -62,7 +63,10 @@ def _last_prompt(examples: Sequence[Example]) -> list[bytes]:
 
 
 def _passages(examples: Sequence[Example]) -> list[bytes]:
-    """Returns two neighbouring passages, of which the end of a training window can cut only one."""
+    """Returns the two passages around the middle of a text, or all of a short text.
+
+    Training cuts a text into windows. A cut may fall into one passage, but then spares the other.
+    """
     tokens = np.concatenate([each.tokens for each in examples])
     if len(tokens) < 2 * PASSAGE_TOKENS:
         return [_packed(tokens)]

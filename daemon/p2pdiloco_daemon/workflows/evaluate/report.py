@@ -122,12 +122,13 @@ def report_on(outcome: Outcome, rows: Rows) -> ModelReport:
 def compare(model: Outcome, other: Outcome) -> Comparison | None:
     """Compares two models row by row. Returns None if no row was scored with both."""
     common = model.scores.losses.keys() & other.scores.losses.keys()
-    indexes = sorted(common - model.overlap.rows - other.overlap.rows or common)
+    unseen = common - model.overlap.rows - other.overlap.rows
+    indexes = sorted(unseen or common)
     if not indexes:
         return None
     rise = _loss_rise(model, other, indexes)
     gain = num_gained = num_lost = None
-    lead = 0.0
+    lead = 0.0  # It is positive if `model` is clearly better, and negative if `other` is.
     if model.scores.are_right:
         pairs = Counter((model.scores.are_right[i], other.scores.are_right[i]) for i in indexes)
         num_gained = pairs[True, False]
@@ -136,6 +137,7 @@ def compare(model: Outcome, other: Outcome) -> Comparison | None:
         lead = gain.value if is_clear_gain(num_gained, num_lost) else 0.0
     elif rise and _is_clear_rise(rise):
         lead = -rise.value
+    winner = model if lead > 0 else other
     return Comparison(
         model=model.name,
         other=other.name,
@@ -144,7 +146,7 @@ def compare(model: Outcome, other: Outcome) -> Comparison | None:
         num_only_model_right=num_gained,
         num_only_other_right=num_lost,
         loss_rise=rise,
-        better=(model if lead > 0 else other).name if lead else None,
+        better=winner.name if lead else None,
     )
 
 

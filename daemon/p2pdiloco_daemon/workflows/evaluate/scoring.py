@@ -27,13 +27,13 @@ from p2pdiloco_daemon.workflows.evaluate.candidates import Candidate, Checkpoint
 from p2pdiloco_daemon.workflows.evaluate.rows import Rows, TokenizedRows
 
 PIECE_EXAMPLES = 128
-"""The examples between two reports of progress. Only those of one piece share passes."""
+"""The examples that are scored in one call, and so between two reports of progress."""
 BATCH_TOKENS = 8192
 """The tokens of the prompts and answers that are generated together. Their keys and values then fit
 beside the model. Each step reads all weights, so 64 answers cost a CPU only twice as much as 4."""
 WORST_ROWS = 20
-"""Where answers are long, the rows with the highest loss that count as missed. A CPU needs about
-a minute to answer this many."""
+"""Long answers seldom match exactly, so this many rows with the highest loss count as missed. A
+CPU needs about a minute to answer them."""
 ANSWER_ROOM = 2
 """A model may write this many times as much as the longest of the expected answers."""
 CUT_MARK = " [cut]"
@@ -77,8 +77,10 @@ class Turn:
 
 
 def turns_in(examples: Sequence[Example]) -> Iterator[Turn]:
+    """Yields a turn for each answer, which is an unbroken run of target tokens."""
     for sequence in chain.from_iterable(each.sequences() for each in examples):
         tokens = sequence.tokens.tolist()
+        # These are the positions at which a run of targets starts or ends, in turn.
         edges = 1 + np.flatnonzero(np.diff(sequence.is_target[1:], prepend=False, append=False))
         for start, end in batched(edges.tolist(), 2, strict=True):
             yield Turn(tokens[:start], tokens[start:end])
@@ -129,9 +131,9 @@ def _scores(model: PreTrainedModel, job: Job, length: int, *, are_short: bool) -
 
 
 def _add_misses(scores: Scores, model: PreTrainedModel, job: Job, length: int) -> None:
-    """Has the model answer the rows that it has missed.
+    """Generates the model's answers to the rows that it has missed, and adds them to `scores`.
 
-    A row turns out to be right if the model writes its text with other tokens.
+    A row is counted as right after all if the model writes the expected text with other tokens.
     """
     if scores.are_right:
         missed = [index for index, is_right in scores.are_right.items() if not is_right]
