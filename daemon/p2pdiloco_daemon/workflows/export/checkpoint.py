@@ -129,7 +129,8 @@ def export_checkpoint(
             exported, anchors = current_model(spec, node_directory, newest=newest)
         task = open_task(spec, files)
         exported = replace(exported, scale=Scale.of_run(spec))
-        # This is a stored result, or the reason for having none, or None if it can be measured.
+        # `held_out` is the card's text on the held-out loss: a stored score, or why there is none.
+        # It is None if the loss can still be measured.
         held_out = _stored_evaluation(node_directory, exported, anchors) or _why_not_evaluated(task)
         outcome = _outcome(node_directory, exported, anchors, held_out)
         warnings = write_export(
@@ -202,10 +203,10 @@ def _outcome(
     node_directory: Path, exported: Exported, anchors: Sequence[Vector], held_out: str | None
 ) -> Outcome:
     """Returns what the model card says about the result of the run."""
-    book = read_members(node_directory)
+    known_members = read_members(node_directory)
     tokens = exported.tokens
-    if tokens is None and book:
-        tokens = book.tokens_merged
+    if tokens is None and known_members:
+        tokens = known_members.tokens_merged
     return Outcome(
         num_merges=exported.num_merges,
         tokens=tokens,
@@ -218,7 +219,10 @@ def _outcome(
 def _general_chats(
     directory: Path, exported: Exported, anchors: Sequence[Vector]
 ) -> GeneralChats | None:
-    """Returns the peer's result on the general chats, if it has one of exactly these weights."""
+    """Returns the peer's result on the general chats, if it has one of exactly these weights.
+
+    Those chats are unrelated to the run's data, and show whether the model has forgotten.
+    """
     own = read_general(directory)
     if exported.result and exported.result.summary.general:
         general: GeneralResult | None = exported.result.summary.general
@@ -341,13 +345,13 @@ def credited_members(directory: Path) -> tuple[str, ...] | None:
 
     Only a bootstrap peer knows them, so the result is None for any other directory.
     """
-    book = read_members(directory)
-    if book is None:
+    known_members = read_members(directory)
+    if known_members is None:
         return None
     # Gossip, for example, does not count merged tokens by member.
-    counts_tokens = any(member.tokens_merged for member in book.members)
+    counts_tokens = any(member.tokens_merged for member in known_members.members)
     names = []
-    for member in book.members:
+    for member in known_members.members:
         has_contributed = member.tokens_merged or not counts_tokens
         if member.wants_credit and has_contributed and not member.accusation:
             names.append(shown_name(member.peer, member.name))

@@ -27,10 +27,14 @@ from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
 
 def with_saved_models(local: LocalRun) -> LocalRun:
-    """Lets an earlier run's folder stand for each peer that has no model of the next run yet."""
+    """Returns the run with each peer at the folder that has its saved model.
+
+    A peer that has changed to a successor, but has no model of it yet, is replaced by the folder of
+    its earlier run. A change that a crash has interrupted is first completed on disk.
+    """
     peers = []
     for peer in local.peers:
-        if has_staged_run(peer.directory) and not peer.is_running:  # A crash has left it so.
+        if has_staged_run(peer.directory) and not peer.is_running:
             with lock_directory(peer.directory):
                 enter_staged_run(peer.directory)
         earlier = earlier_folders(peer.directory)
@@ -98,6 +102,7 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
     """
     own = saved_progress(source, run)
     best = max(_readable(run), key=_rank)
+    # `[:3]` leaves out the seal and the merges, so only a later rollback outranks a final model.
     if own.is_final and _rank(best)[:3] <= _rank(own)[:3]:
         return None
     if _rank(best) > _rank(own):
@@ -150,8 +155,8 @@ def _readable(run: LocalRun) -> list[SavedProgress]:
 def _rank(saved: SavedProgress) -> tuple[bool, int, bool, bool, int]:
     """Returns a sort key that is greater for a model that is better to export.
 
-    A later rollback, being final, and being sealed by the bootstrap peer all outrank the number of
-    merges, because a node may have made its merges alone.
+    A later rollback (`epoch`), being final, and being the bootstrap peer's final model (sealed) all
+    outrank the number of merges, because a node may have made its merges alone.
     """
     is_sealed = saved.is_final and not saved.peer.is_node
     return saved.has_model, saved.epoch, saved.is_final, is_sealed, saved.num_merges

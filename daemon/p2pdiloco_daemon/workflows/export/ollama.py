@@ -68,7 +68,8 @@ async def import_model(
         await _load(name, retry, timeout_s)
         why_not = await _compare_prompts(name, modelfile, timeout_s)
     finally:
-        # The training may still hold a part of the card, and a model stays where it was loaded.
+        # The model is unloaded again. The training may still hold a part of the GPU, and Ollama
+        # would not move the model there later.
         with suppress(OllamaFailed):
             await _output_of(["stop", name])
     if why_not:
@@ -119,14 +120,16 @@ def in_shell(*commands: list[str]) -> str:
 async def _create(
     name: str, modelfile: Path, models: dict[str, str], exports: list[Export], timeout_s: float
 ) -> None:
-    """Creates the model `name`, and keeps a different one of `models` with this name under another.
+    """Creates the model `name`. If Ollama has a model of that name, it is kept under another.
 
-    The earlier model gets its second name first, so an interruption loses nothing. That takes no
-    disk space. `exports` tell of which runs the two models are. Raises OllamaFailed.
+    `models` has Ollama's IDs by name. The earlier model gets its second name first, unless it has
+    one, so an interruption loses nothing. That takes no disk space. If the new model turns out to
+    be the same, that name is removed again. `exports` say which runs the two models come from.
+    Raises OllamaFailed.
     """
     earlier_id = _id_of(name, models)
-    namesakes = (each for each in models if models[each] == earlier_id)
-    kept = next((each for each in namesakes if full_name(each) != full_name(name)), None)
+    aliases = (each for each in models if models[each] == earlier_id)
+    kept = next((each for each in aliases if full_name(each) != full_name(name)), None)
     earlier = next((each for each in exports if earlier_id and each.ollama_id == earlier_id), None)
     if earlier_id and kept is None:
         kept = name_for_earlier(name, earlier_id, models, earlier.run_names if earlier else ())
@@ -137,7 +140,7 @@ async def _create(
     if kept and new_id != earlier_id:
         say(f"Ollama's earlier model {name} is kept as {kept}")
         await _note(earlier, kept, earlier_id)
-    elif kept and kept not in models:  # Only the import shows that it was this very model.
+    elif kept and kept not in models:  # The model is unchanged, so our copy is not needed.
         await _output_of(["rm", kept])
     folder = await asyncio.to_thread(modelfile.parent.resolve)
     await _note(next((each for each in exports if each.folder == folder), None), name, new_id)

@@ -1,7 +1,8 @@
 """Takes a run's model into this machine's Ollama, by the same rules for every command.
 
-`choose_type` fits the GGUF file to the card, and `deliver_to_ollama` imports the file. A child
-process finds the card's size, because the process of `train` must not initialize a GPU's driver.
+`choose_type` picks the GGUF type (the quantization) that fits the graphics card, and
+`deliver_to_ollama` imports the file. A child process finds the size of the card's memory, because
+the process of `train` must not initialize a GPU's driver.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Asks a learner's memory plan how much an export needs, so that `sample` fits where it trained."""
+"""Estimates the memory in which `sample` and `eval` can run an exported model.
+
+It uses the learner's estimates, so a model can be run on the machine that has trained it. Those
+take a run's spec, which an export lacks, so `run_of` makes up one in which training costs nothing.
+"""
 
 from itertools import product
 
@@ -38,7 +42,7 @@ _FREE_PASSES = tuple(
 
 
 def needed_bytes(run: RunSpec, adapter_bytes: int, placement: ModelPlacement) -> int:
-    """Returns the need to which `find_placement` adds its spare memory.
+    """Returns the bytes that the model needs. `find_placement` demands spare memory on top of them.
 
     The cache of keys and values needs that spare memory only after the model is loaded. Loading may
     therefore fill the device, as it may for a learner.
@@ -51,10 +55,7 @@ def needed_bytes(run: RunSpec, adapter_bytes: int, placement: ModelPlacement) ->
 
 
 def run_of(config: PretrainedConfig) -> RunSpec:
-    """Returns a new LoRA run on this model, whose adapter and passes take next to no memory.
-
-    An export has no spec, and the plan takes nothing else.
-    """
+    """Returns a made-up LoRA run on this model, whose adapter and passes take almost no memory."""
     model = meta_model(config).requires_grad_(False)
     matrices = (each.get_parameter("weight") for each in linear_layers(model).values())
     footprint = Footprint(

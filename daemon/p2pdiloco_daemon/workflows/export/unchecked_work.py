@@ -1,7 +1,8 @@
 """Finds the work in a peer's model that a member did alone, and that no trial has checked.
 
-The model before that work is gone, so the check that is left compares the held-out loss with the
-base's. Where that is unknown too, the model is exported, and the user is told.
+A trial would compare the model with its state before that work, which is gone by now. The model's
+held-out loss is therefore compared with the base's. If either loss is unknown, the model is
+exported with a warning.
 """
 
 from collections.abc import Sequence
@@ -58,7 +59,8 @@ class SoloWork:
 def solo_work_in(source: LocalPeer, run: LocalRun, *, is_best: bool) -> SoloWork | None:
     """Returns the unchecked work in the peer's newest or best model, or None if it has none.
 
-    What the run's other peers here could not check counts too, and their own work does not.
+    It collects what any of the run's peers on this machine has left unchecked. The work of this
+    machine's own nodes is trusted, and so left out.
     """
     best = describe_best(source.directory) if is_best else None
     progress = saved_progress(source, run)

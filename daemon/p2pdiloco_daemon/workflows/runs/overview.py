@@ -4,8 +4,9 @@ A hundred runs must be listed at once. This module therefore reads the files as 
 the modules that define and verify them, which take a second to import. A file that is missing or
 damaged leaves a field empty.
 
-A run is shown with the settings in which it differs from the others. Its kind chooses most of its
-values, so only runs of one kind are compared key by key.
+A run is shown with the settings in which it differs from the others. Its *kind* is its task, its
+adapter, its strategy, and whether it starts from a pretrained model. Most other values follow from
+the kind, so only runs of one kind are compared key by key.
 """
 
 import json
@@ -49,11 +50,12 @@ SHORT_NAMES = {
     "seed": "seed",
     "sync.strategy": "strategy",
 }
-"""The keys that have flags, by those flags. They are listed first, in this order."""
+"""The name of the flag that sets each of these keys. They are listed first, in this order."""
 
 _KIND = ("task", "adapter", "sync.strategy")
 _NO_SETTINGS = ("name", "protocol_version", "model.", "data.", "adapter.targets")
-"""The starts of the keys that have columns of their own, or follow from the model and the data."""
+"""The prefixes of the keys that are not shown as settings. They have columns of their own, or
+follow from the model and the data."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,12 +221,13 @@ def _differing_settings(specs: Sequence[Values]) -> list[tuple[Values, tuple[str
 def _differences(spec: Values, counts: dict[str, Counter[str]]) -> tuple[Values, tuple[str, ...]]:
     order = [key for key in SHORT_NAMES if key in counts] + sorted(counts.keys() - SHORT_NAMES)
     values = {key: spec[key] for key in order if spec.get(key) is not None}
+    # A value is unusual if at most half of the runs have it.
     unusual = [key for key in values if 2 * counts[key][repr(spec[key])] <= counts[key].total()]
     return values, tuple(unusual)
 
 
 def _counts(specs: Sequence[Values], keys: Sequence[str]) -> dict[str, Counter[str]]:
-    """Counts the values of those keys that have several. A spec may lack a key."""
+    """Counts how many specs have each value of each key. Keys with only one value are left out."""
     counts = {key: Counter(repr(spec[key]) for spec in specs if key in spec) for key in keys}
     return {key: each for key, each in counts.items() if len(each) > 1}
 

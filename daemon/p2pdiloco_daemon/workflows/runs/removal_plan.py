@@ -91,12 +91,13 @@ class RemovalPlan:
             saved = saved_progress(source, run)
             if not (saved.num_merges or earlier_folders(source.directory)):
                 return None
-            wanted = {saved.num_merges, result_merges(source, run)}
+            # The model is safe if an export has the newest state or the run's result.
+            safe_merges = {saved.num_merges, result_merges(source, run)}
         except P2PDilocoError:  # The model may be intact although its spec is not.
             if not any(saved_heads(source.directory)):
                 return None
-            wanted = set()
-        if any(each.num_merges in wanted for each in self.exports):
+            safe_merges = set()
+        if any(each.num_merges in safe_merges for each in self.exports):
             return None
         command = export_command(source.directory, run.id, is_owner=not source.is_node)
         others = "; its exports are of other states" if self.exports else ""

@@ -1,8 +1,12 @@
-"""Turns `train --from RUN` into the command that names that run's result, settings and people.
+"""Expands `train --from RUN` into options that name that run's result, settings and invitees.
 
-The result is exported beside the new spec file, and becomes `--model`. Of a run with an adapter
-that is the adapter alone, so that both runs have the same base. The export is found again when the
-command is repeated, which therefore resumes. It does not depend on the earlier run's directory.
+The result is exported beside the new spec file, and becomes `--model`. If the new run can go on
+with the earlier adapter, only that is exported, so that both runs have the same base. A repeated
+command finds the export again, and therefore resumes. The export does not depend on the earlier
+run's directory.
+
+Settings carry over in two steps. `_chosen_settings` finds those that the owner has chosen, and
+`_still_holds` keeps those of them that suit the new run's task, method and data.
 """
 
 import os
@@ -52,12 +56,13 @@ from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
 _RATE = "inner.learning_rate"
 
-_NEVER = (
+_NOT_COPIED = (
     *("name", "task", "model", "adapter.start", "rl.code", "rl.prompts", *END_KEYS),
     *("data.source", "data.paths", "data.eval_paths", "data.dataset"),
     *("data.tokenizer", "data.chat_template"),
 )
-"""The keys that come with the earlier result or from other options, and all that name a file."""
+"""The keys and tables that are never copied as settings. They come with the earlier result, are
+carried over as options, or name a file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +75,7 @@ class EarlierSettings:
     in_file: Collection[str] = ()
     """The keys of the recipe that the spec file has set."""
     by_options: Collection[str] = ()
+    """The keys that the command's options had set when the spec file was written."""
 
     @property
     def data(self) -> tuple[str, ...]:
@@ -121,13 +127,15 @@ def inherit(given: DraftOptions, earlier: EarlierSettings) -> DraftOptions:
     options = replace(given, adapter=given.adapter or ("lora" if spec.adapter else "none"))
     if has_same_data:
         options = _with_sources(options, earlier)
-    if has_same_data or ":" in (spec.task or ""):  # The data suggests no task of a package.
+    is_task_of_package = ":" in (spec.task or "")  # Such a task cannot be guessed from new data.
+    if has_same_data or is_task_of_package:
         options = replace(options, task=options.task or spec.task)
     if not options.is_rl:
         options = replace(options, own_data=options.own_data or spec.data.source == "own")
     if not (options.eval_data or options.is_rl or options.own_data):
         options = replace(options, eval_data=earlier.paths(spec.data.eval_paths))
     if not options.names_an_end and options.is_rl == bool(spec.rl):
+        # Epochs in this range may have been chosen for the old data's size, and not by the owner.
         is_fitted = spec.end.epochs in range(FINE_TUNING_EPOCHS, EPOCHS_MAX + 1)
         is_refitted = is_fitted and not has_same_data and "end.epochs" not in earlier.by_options
         epochs = None if is_refitted else spec.end.epochs
@@ -281,7 +289,7 @@ def _unchanged_base(earlier: EarlierSettings) -> str | None:
 def _origin(run: LocalRun, draft: DraftOptions, given: DraftOptions) -> str:
     """Names the earlier run, and the settings of the training that are taken from it."""
     taken = {key: value for key, value in draft.tuning.items() if key not in given.tuning}
-    words = ", ".join(f"{key}={value}" for key, value in taken.items() if key[:5] != "data.")
+    words = ", ".join(f"{key}={taken[key]}" for key in taken if not key.startswith("data."))
     return printable(f"the result of {run.label}" + (f", with its {words}" if words else ""))
 
 
@@ -294,6 +302,7 @@ def _earlier_data(run: LocalRun, earlier: EarlierSettings, draft: DraftOptions) 
         left_out = [] if is_repeated else list(prompts or ["the task"])
     elif earlier.data:
         kept = _files_of(draft.data, earlier.spec)
+        # A name is repeated if it is given again, or if it has files and all of them are kept.
         left_out = [
             name
             for name in earlier.data
@@ -328,14 +337,16 @@ def _chosen_settings(earlier: EarlierSettings) -> dict[str, Any]:
     spec = earlier.spec
     values = flatten(spec.model_dump(mode="json", exclude={"genesis"}))
     undefaulted = flatten(spec.model_dump(mode="json", exclude={"genesis"}, exclude_defaults=True))
-    keys = {*(undefaulted.keys() - settings_of(spec).keys()), *earlier.in_file} - {_RATE}
-    keys = keys - {"adapter.targets"} | {*earlier.by_options}
+    outside_recipe = undefaulted.keys() - settings_of(spec).keys()
+    # Drafting fills in the rate and the targets, so the file does not show who has chosen them.
+    keys = {*outside_recipe, *earlier.in_file} - {_RATE, "adapter.targets"}
+    keys.update(earlier.by_options)
     if spec.model.checkpoint and spec.inner.learning_rate != _default_rate(spec):
         keys.add(_RATE)
     return {
         key: values[key]
         for key in sorted(keys)
-        if values.get(key) is not None and not {key, key.partition(".")[0]} & {*_NEVER}
+        if values.get(key) is not None and not {key, key.partition(".")[0]} & {*_NOT_COPIED}
     }
 
 
@@ -363,7 +374,7 @@ def _still_holds(
             return False
         case "data" if has_same_data or key == "data.system":
             return has_same_task or key == "data.system"
-        case "data":
+        case "data":  # New data takes over only what options have set, if its file type allows.
             has_same_form = bool(_suffixes(options.data) & _suffixes(earlier.data))
             is_about_form = key != "data.sequence_length"
             return key in earlier.by_options and (has_same_form or not is_about_form)

@@ -82,7 +82,8 @@ class FinalExport:
     exit_code: int | None = None
     """The exit code for `train`, or None until `write` has ended."""
     last_words: str = ""
-    """The command that runs the model in Ollama or gets it there, if there is a GGUF file."""
+    """The line that `train` prints last if there is a GGUF file: the command that runs the model
+    in Ollama, or that imports it there."""
     unevaluated: Path | None = None
     """The folder to which `write_early` has written a model, if it has."""
     paths: dict[str, Path] = field(default_factory=dict)
@@ -122,9 +123,11 @@ class FinalExport:
             ) from error
 
     async def write_early(self, evaluating: RunEvaluation) -> None:
-        """Writes the likeliest model while each end of the run is evaluated, until the result.
+        """Writes the model while it is being evaluated, and returns once the run has its result.
 
-        The model waits for `write` if it has yet to pass its check, or needs the learner's memory.
+        It writes the model that is most likely to be chosen, and does so again if the run goes on
+        and ends anew. A model is left to `write` if it has unchecked work, if memory is short while
+        the learner is loaded, or if an earlier command has exported it.
         """
         while await evaluating.conclusion.until_evaluating():
             try:
@@ -174,7 +177,7 @@ class FinalExport:
         if not is_repeated:
             await asyncio.to_thread(self._tell, result, folder, written)
             await self._write_with_all_members(evaluating, folder)
-        failed = await self._pass_on(result, folder, self._writer(evaluating))
+        failed = await self._convert_and_upload(result, folder, self._writer(evaluating))
         is_done = not failed and (self.ollama is None or self.ollama.is_done)
         if is_done:
             await asyncio.to_thread(self._folder.note_done)
@@ -239,7 +242,7 @@ class FinalExport:
         if self.last_words:
             say(self.last_words)
 
-    async def _pass_on(self, result: RunResult, model: Path, writer: Writer) -> str:
+    async def _convert_and_upload(self, result: RunResult, model: Path, writer: Writer) -> str:
         """Converts the exported model, gives it to Ollama and uploads it, as the options ask.
 
         Returns a message if the conversion or the upload has failed, or else an empty string.

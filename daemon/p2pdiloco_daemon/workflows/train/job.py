@@ -207,7 +207,7 @@ def _serve(
         part = OwnPart(export, stays=options.stay)
         generates_text = learner is not None and bool(learner.compute.worker(spec))
         only_shows_result = not options.stay and _has_finished(peer)
-        # A friend may still join, or a program may be waiting for an invite.
+        # Invites are left out only if the run is finished and no program may be waiting for one.
         prints_invites = not (only_shows_result and sys.stdout.isatty())
         invitees = (
             _choose_invitees(options.invitees, peer.owner_files, num_own) if prints_invites else ()
@@ -250,7 +250,9 @@ def _announce_push(repository: Repository, spec: RunSpec, directory: Path) -> No
 
 def _num_exports(export: FinalExport) -> int:
     """Returns how often the model is written: for itself, as GGUF, and into Ollama."""
-    return 1 + bool(export.gguf or export.ollama) + bool(export.ollama)
+    if export.ollama:
+        return 3
+    return 2 if export.gguf else 1
 
 
 def _own_node(options: TrainOptions, *, chooses_length: bool) -> OwnNode | None:
@@ -281,7 +283,8 @@ def _learner_flags(
     """Returns the options that `join` would have for this learner, with those of the last start."""
     forget = ("all",) if "all" in options.peer.forget else ()
     flags = replace(options.node, dir=directory, limits={}, forget=forget)
-    if "device" in flags.given and flags.device == "auto":  # It keeps a remembered `--devices`.
+    # `--device auto` only takes back a remembered device, so a remembered `--devices` still holds.
+    if "device" in flags.given and flags.device == "auto":
         flags = replace(flags, given=flags.given - {"device"}, forget=(*forget, "device"))
     if spec.data.source == "own":
         base = file.absolute().parent
@@ -297,7 +300,8 @@ def _learner(flags: JoinOptions, spec: RunSpec, forkserver: Forkserver | None) -
     require_compatible_devices(flags)
     learner = node_options(flags, forkserver, chosen_devices(flags))
     require_suitable(learner, spec)
-    if learner.compute.more_devices:  # Ranks are forked, which a process that has computed cannot.
+    # Several ranks get no preloader, since they cannot be forked from a process that has computed.
+    if learner.compute.more_devices:
         return learner
     return replace(learner, preloader=Preloader(learner.compute.device))
 
@@ -358,8 +362,8 @@ def _choose_invitees(given: Sequence[str], files: OwnerFiles, num_own: int) -> t
 def _named_invitees(given: Sequence[str], files: OwnerFiles) -> Sequence[str]:
     """Returns the `given` names, or else those of the last start.
 
-    A new run takes those of the last try on the same data and model. A machine that follows the
-    owner no longer gets the run if the `given` names leave its user out.
+    A new run takes the names of the owner's last run on the same data and model. Earlier invitees
+    whom the `given` names leave out are withdrawn, so `join --follow` no longer gets them this run.
     """
     earlier = files.invitees()
     people = files.people()

@@ -63,7 +63,7 @@ class ExportNote(BaseModel, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Writer:
-    """Writes the models of the run in `directory`, each in a child, and counts that in `work`."""
+    """Writes the models of the run in `directory`, each in a child. `work` has the progress."""
 
     directory: Path
     forkserver: Forkserver | None = None
@@ -120,8 +120,9 @@ class Writer:
 class ModelFolder:
     """The folder with the model of the run in `directory`. The constructor blocks.
 
-    A new one is `wanted`, or a numbered one beside it. Unless `is_named`, the folder of an earlier
-    export serves too, wherever it is. The note is also kept in memory, since the disk may be full.
+    A new export goes to `wanted`, or to a numbered folder beside it. `is_named` says that the user
+    has named `wanted`. Otherwise an earlier export of the same model counts, wherever it is. The
+    `ExportNote` is also kept in memory, since the disk may be full.
     """
 
     def __init__(self, directory: Path, wanted: Path, *, is_named: bool) -> None:
@@ -165,6 +166,11 @@ class ModelFolder:
             self._save(self._note.model_copy(update={"is_done": True}))
 
     def _is_of_end(self, result: RunResult) -> bool:
+        """Whether the folder has a whole export that was made at the same end of the run.
+
+        A run has a new end each time that it is extended or rolled back. The model that is chosen
+        at an end is the final one, or an earlier one that was better.
+        """
         note = self._note
         if not (note and note.is_written and self._is_where_wanted(note)):
             return False
@@ -187,6 +193,7 @@ class ModelFolder:
     def _begin(self, result: RunResult) -> Path:
         """Chooses the folder for a model that is not exported yet, and notes that."""
         last = self._note
+        # An export that is not complete is replaced, unless somebody has changed its card.
         if last and not last.is_done and self._is_where_wanted(last) and self._is_as_we_left_it():
             folder = self._shown(Path(last.path))
             card_written_ns = last.card_written_ns

@@ -1,4 +1,8 @@
-"""The part of `p2pdiloco train` that waits for the end of the run, and exports the final model."""
+"""The part of `p2pdiloco train` that waits for the end of the run, and exports the final model.
+
+Meanwhile, the owner can end any wait by pressing Enter. Afterwards, members get a moment to fetch
+the final model.
+"""
 
 import asyncio
 import os
@@ -86,7 +90,11 @@ async def _until_all_have_the_model(peer: BootstrapPeer, observer: Observer) -> 
 
 
 async def _go_on_at_enter(peer: BootstrapPeer, observer: Observer) -> None:
-    """Lets the owner press Enter to end a wait, without a second terminal."""
+    """Lets the owner press Enter to end a wait, without a second terminal.
+
+    Enter orders `start` while the run waits for members before or during the training. It orders
+    `finish` while the run's end waits for missing members, and afterwards skips the evaluation.
+    """
     node = observer.shell.node
     changes = observer.shell.changes
     options = peer.options

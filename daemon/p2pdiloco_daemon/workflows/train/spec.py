@@ -145,15 +145,15 @@ def _tuned_file(file: Path, command: TrainOptions) -> Path:
     options' values, which is written unless it exists.
     """
     options = command.draft
-    given = read_run_file(file)
+    original = read_run_file(file)
     settings = options.tuning
     if not settings:
         return file
     replaced_ends = END_KEYS if options.names_an_end else ()
     replaced = [*replaced_ends, *excluded_columns(options.columns)]
     # A value of None clears the keys that conflict with the new end or columns.
-    wanted = with_settings(given, dict.fromkeys(replaced) | settings)
-    if wanted.data.completion_column not in (None, given.data.completion_column):
+    wanted = with_settings(original, dict.fromkeys(replaced) | settings)
+    if wanted.data.completion_column not in (None, original.data.completion_column):
         wanted = with_settings(wanted, {"data.labelled": True} | settings)
     open_keys = {"name"} - settings.keys()
     for path in numbered(file):
@@ -162,7 +162,7 @@ def _tuned_file(file: Path, command: TrainOptions) -> Path:
         found = _spec_in(path)
         if found and not run_changes(found, wanted, is_open=lambda key: key in open_keys):
             return path
-    name = given.name if given.data.source == "own" else name_from(path)
+    name = original.name if original.data.source == "own" else name_from(path)
     draft = wanted.model_copy(update={"name": settings.get("name", name)})
     note = f"the options change {file}, so this is a new run, and that file is left alone"
     return _written(path, draft, [note], sorted({*settings, *keys_set_by_options(file)}), command)
@@ -298,7 +298,9 @@ def _changes_by_options(path: Path, found: RunSpec, options: DraftOptions) -> li
 def _fitted_to_data(found: RunSpec, wanted: RunSpec, options: DraftOptions) -> set[str]:
     """Returns the keys of `_SUBJECT` whose values in the file may have been fitted to the data.
 
-    The draft `wanted` was not fitted, so a difference in these keys does not mean a different run.
+    When the file was written, drafting read the data, and may have changed the epochs or the task
+    to suit it. The draft `wanted` was not fitted in that way, so a difference in these keys does
+    not mean a different run.
     """
     fitted = set()
     may_be_fitted = found.end.epochs in range(FINE_TUNING_EPOCHS, EPOCHS_MAX + 1)

@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 
 LOADED_PARAMETERS_PER_S_MAX = 10**8
-"""A deadline counts on no faster disk than 200 MB/s. The check may have loaded the model from the
-page cache, or not at all.
+"""The fastest loading that a forecast assumes, about 200 MB/s. The check's measurement may be too
+good, since it may have loaded the model from the page cache, or not at all.
 """
 
 
@@ -56,6 +56,7 @@ class Until:
     directory: Path
     deadline: Deadline | None
     num_exports: int
+    """How many times the model is written at the end, for which the deadline must leave time."""
     replaces_earlier: bool = False
     """Whether the owner has moved an earlier deadline, or has taken it back."""
 
@@ -106,7 +107,8 @@ class Until:
     def settle(self, peer: BootstrapPeerOptions) -> TimeLimit | None:
         """Checks and stores the deadline, and returns it for the peer. Raises UserError.
 
-        The end that an earlier deadline has set is lifted with it.
+        The bootstrap peer keeps a deadline by moving the run's end forward. If that deadline is
+        replaced or taken back, the move is undone here.
         """
         is_new = self.deadline != read_deadline_file(self.directory).deadline
         progress = _progress(self.directory)
@@ -136,6 +138,7 @@ class Until:
             )
 
     def _from_now(self, work: Work, num_parameters: int) -> Work:
+        """Returns the check's forecast of the work, adjusted for a start at this moment."""
         load_s = max(work.load_s, num_parameters / LOADED_PARAMETERS_PER_S_MAX)
         return replace(work, elapsed_s=0.0, load_s=load_s, num_exports=self.num_exports)
 
@@ -174,7 +177,10 @@ def _repeats(given: Deadline | None, kept: Deadline, directory: Path) -> bool:
 
 
 def _is_spent(directory: Path, stored: DeadlineFile) -> bool:
-    """Returns whether the stored deadline has passed without any training, or was overruled."""
+    """Returns whether the stored deadline has passed and no longer applies.
+
+    That is so if nothing was trained, or if the owner has amended or rolled back the run since.
+    """
     assert stored.deadline
     due_at = stored.deadline.due_at
     signed = read_signed_spec(directory)
