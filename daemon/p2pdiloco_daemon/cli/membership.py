@@ -372,19 +372,21 @@ def run_revoke(options: RevokeOptions) -> int:
         log = owned.files.orders()
         invites = {each.key: each for each in owned.files.read().invites}
         target = _revoked_target(options.target.strip(), owned, known, list(invites.values()))
-        inside = [m for m in known.members if m.invite and not log.revocation_of(m.peer, m.invite)]
-        body = _revocation(target, options.keep_members, inside)
-        if _changes_nothing(body, log, inside):
+        unrevoked = [
+            m for m in known.members if m.invite and not log.revocation_of(m.peer, m.invite)
+        ]
+        body = _revocation(target, options.keep_members, unrevoked)
+        if _changes_nothing(body, log, unrevoked):
             print(f"{options.target[:80]} is revoked already")
             return 0
-        out_for_good = _revoke_for_later_runs(owned, body, inside)
+        out_for_good = _revoke_for_later_runs(owned, body, unrevoked)
         order = owned.files.issue(log, owned.owner, body)
-    for line in _describe_revocation(body, inside, log, invites):
+    for line in _describe_revocation(body, unrevoked, log, invites):
         print(line)
     for name in out_for_good:
         print(f"{name} gets none of your later runs either, until you send a new invite")
     staying = {
-        member.peer for member in inside if not log.revocation_of(member.peer, member.invite)
+        member.peer for member in unrevoked if not log.revocation_of(member.peer, member.invite)
     }
     if known.relays and staying.isdisjoint(known.relays):
         print(LAST_RELAY)
@@ -428,9 +430,9 @@ def _revoked_target(
 
 
 def _revocation(
-    target: MemberEntry | set[str], keeps_members: bool, inside: Sequence[MemberEntry]
+    target: MemberEntry | set[str], keeps_members: bool, unrevoked: Sequence[MemberEntry]
 ) -> Revocation:
-    """Returns the revocation of `target`. `inside` lists the members that are not revoked yet.
+    """Returns the revocation of `target`, which is a member or a set of invites' keys.
 
     Revoking a member also closes its invite, but keeps the other members who joined with that
     invite.
@@ -441,24 +443,26 @@ def _revocation(
             raise UserError("--keep-members is for revoking an invite, and this is a member")
         members = (PeerId(target.peer),)
         keeps_members = True
-        target = {target.invite} if target.invite else set()
-    staying = [m.peer for m in inside if m.invite in target and m.peer not in members]
+        invites = {target.invite} if target.invite else set()
+    else:
+        invites = target
+    staying = [m.peer for m in unrevoked if m.invite in invites and m.peer not in members]
     fingerprints = tuple(map(fingerprint, staying)) if keeps_members else ()
-    return Revocation(members, tuple(sorted(target)), fingerprints)
+    return Revocation(members, tuple(sorted(invites)), fingerprints)
 
 
 def _revoke_for_later_runs(
-    owned: OwnedRun, body: Revocation, inside: Sequence[MemberEntry]
+    owned: OwnedRun, body: Revocation, unrevoked: Sequence[MemberEntry]
 ) -> list[str]:
-    """Returns the names of the people whose machines the owner's later runs will not invite."""
+    """Records the revocation for the owner's later runs, and returns whom they will not invite."""
     people = owned.files.people()
-    staying = [member.peer for member in inside if fingerprint(member.peer) in body.kept]
+    staying = [member.peer for member in unrevoked if fingerprint(member.peer) in body.kept]
     return people.revoke(owned.files.signed.membership_id, body, staying) if people else []
 
 
-def _changes_nothing(body: Revocation, log: OrderLog, inside: Sequence[MemberEntry]) -> bool:
+def _changes_nothing(body: Revocation, log: OrderLog, unrevoked: Sequence[MemberEntry]) -> bool:
     """Returns whether the orders in `log` already have the whole effect of this revocation."""
-    invited = (m for m in inside if m.invite in body.invites)
+    invited = (m for m in unrevoked if m.invite in body.invites)
     return (
         all(log.revocation_of(peer) for peer in body.members)
         and all(is_closed(log, key) for key in body.invites)
@@ -467,7 +471,10 @@ def _changes_nothing(body: Revocation, log: OrderLog, inside: Sequence[MemberEnt
 
 
 def _describe_revocation(
-    body: Revocation, inside: Sequence[MemberEntry], log: OrderLog, invites: dict[str, InviteEntry]
+    body: Revocation,
+    unrevoked: Sequence[MemberEntry],
+    log: OrderLog,
+    invites: dict[str, InviteEntry],
 ) -> list[str]:
     """Returns lines that say who is revoked and who stays. `log` must contain the revocation."""
     lines = [f"member {peer[-ID_CHARS:]} is revoked" for peer in body.members]
@@ -476,7 +483,7 @@ def _describe_revocation(
         lines.append(f"invite {label} is closed to newcomers; `p2pdiloco invite` makes another")
     if not body.invites:
         lines.append("its invite is not known, so it can return with a new key; revoke that too")
-    others = [m for m in inside if m.invite in body.invites and m.peer not in body.members]
+    others = [m for m in unrevoked if m.invite in body.invites and m.peer not in body.members]
     for what, is_out in (("out with it", True), ("staying in", False)):
         peers = [m.peer for m in others if bool(log.revocation_of(m.peer, m.invite)) == is_out]
         if peers:

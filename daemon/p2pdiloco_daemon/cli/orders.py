@@ -44,7 +44,8 @@ def run_start(options: OwnerOptions) -> int:
     """
     owned = OwnedRun.open(options)
     name = owned.spec.name
-    if owned.spec.keeps_roster:  # Such a run may wait many times, and each order ends one wait.
+    # A run on the members' own data waits whenever one is absent, and each order ends one wait.
+    if owned.spec.keeps_roster:
         with owned.files.locked():
             order = owned.files.issue(owned.files.orders(), owned.owner, Start())
         print(f"the run {name} continues without the members that are absent; they can join later")
@@ -296,8 +297,9 @@ def _finish(owned: OwnedRun) -> None:
 def _cool_down(owned: OwnedRun, length: Fraction | int) -> None:
     """Amends the run to end after `length` more tokens, unless it ends by then anyway.
 
-    A Fraction is a share of the tokens merged so far. An end that follows from the roster is always
-    amended, because it could still move, or be put off for an absent member.
+    A Fraction is a share of the tokens merged so far. An end that counts epochs of the members' own
+    data (`ends_by_roster`) is always amended, because it could still move, or be put off for an
+    absent member.
     """
     reason = _why_no_cool_down(owned.spec)
     if reason:

@@ -24,7 +24,11 @@ _OPTION = re.compile(r"(?<!\S)--[a-z][a-z-]+(?![^\s=])")
 
 
 def with_whole_invite(words: Sequence[str]) -> list[str]:
-    """Returns the arguments with the invite joined into one. `words[0]` is the command's name."""
+    """Returns the arguments with the invite joined into one. `words[0]` is the command's name.
+
+    From the first word that mentions an invite, words are added until they form a valid one. If
+    they never do, all up to the next option are joined, so the command reports a damaged invite.
+    """
     start = next((i for i, word in enumerate(words) if i and mentions_invite(word)), None)
     if start is None:
         return list(words)
@@ -34,6 +38,7 @@ def with_whole_invite(words: Sequence[str]) -> list[str]:
             invite = find_invite(" ".join(words[start:end]))
         except UserError:
             continue
+        # A quoted argument may go on after the invite, whose end its last characters locate.
         _, _, after_invite = words[start].partition(invite[-8:])
         _refuse_options(after_invite)
         return [*_without_pasted_command(before), invite, *_without_punctuation(words[end:])]
@@ -65,7 +70,8 @@ def _without_punctuation(words: Sequence[str]) -> Sequence[str]:
 def _refuse_options(rest: str) -> None:
     """Raises UserError if `rest`, the text that follows the invite in its quotes, has options.
 
-    They may be the user's limits, which must hold, or a part of a pasted message, which must not.
+    They can be neither dropped nor applied: they may be limits that the user wants, or a part of
+    a pasted message that the user has not chosen.
     """
     options = _OPTION.findall(rest)
     if options:

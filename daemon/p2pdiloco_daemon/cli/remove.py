@@ -82,12 +82,12 @@ def _lock(peer: LocalPeer, local: LocalRun, locks: ExitStack) -> None:
             "remove it"
         ) from None
     role = NODE if peer.is_node else BOOTSTRAP_PEER
-    is_started = False
+    would_be_started = False
     with suppress(UserError):  # The service is not ours, or the node's record is damaged.
         job = installed_job(manager_of(role))
         if job and newest_node(job.directory).resolve() == peer.directory:
-            is_started = not (peer.is_node and why_ended(peer.directory))
-    if is_started:
+            would_be_started = not (peer.is_node and why_ended(peer.directory))
+    if would_be_started:
         raise UserError(
             f"the service would start {local.label} anew at the next login; first type "
             f"`p2pdiloco service remove{role.flag}`"
@@ -95,7 +95,7 @@ def _lock(peer: LocalPeer, local: LocalRun, locks: ExitStack) -> None:
 
 
 def _is_confirmed(local: LocalRun) -> bool:
-    """Asks the user at a terminal. A script has said what it wants."""
+    """Asks the user whether to remove the run. Without a terminal, the answer is yes."""
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         return True
     print(f"remove {local.label}? [y/N] ", end="", file=sys.stderr, flush=True)

@@ -4,8 +4,7 @@ It fetches the JSON document behind each peer's status page, which `status.view.
 and prints rows of a label and a text: `brief` by default, and each peer's `summary` with `--all`.
 If no peer answers, `saved_status` reads their directories instead.
 
-Only a bootstrap peer's document has the section "overview", its view of the whole run. The function
-`_overview` is unrelated, and returns the main rows of any peer.
+Only a bootstrap peer's document has the section "overview", its view of the whole run.
 """
 
 import json
@@ -137,11 +136,11 @@ def brief(own: JsonObject, whole: JsonObject) -> list[str]:
     rows = [
         ("paused", pause["sentence"] if pause else None),
         *_advice(own),
-        *_verdicts(whole),
+        *_outcome_rows(whole),
         ("whole run", None if whole is own else whole["sentence"]),
         *_advice(whole),
         _run_row(own),
-        *_accounts(whole, _MEMBERS_IN_BRIEF),
+        *_member_rows(whole, _MEMBERS_IN_BRIEF),
         ("problem", (own["control"] or {}).get("problem")),
         ("for newcomers", (own["access"] or {}).get("join_command")),
         ("page", _address(whole)),
@@ -153,8 +152,8 @@ def brief(own: JsonObject, whole: JsonObject) -> list[str]:
 
 
 def summary(status: JsonObject) -> list[str]:
-    """Returns all lines on a peer: an overview, then each card of the page, the headline first."""
-    parts = _advice, _verdicts, _control, _overview, _whole_run, _accounts
+    """Returns all lines on a peer: its rows, then each card of the page, the headline first."""
+    parts = _advice, _outcome_rows, _control, _main_rows, _access_and_orders, _member_rows
     lines = [status["sentence"], *_row_lines(row for part in parts for row in part(status))]
     for _, card in sorted(_cards(status).items(), key=lambda each: each[0] != "headline"):
         lines += _card_lines(card)
@@ -228,7 +227,7 @@ def _control(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     yield "problem", control["problem"]
 
 
-def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+def _outcome_rows(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     """Yields rows on the flagged members, the export command, the progress and the results."""
     defences = status["defences"]
     if defences:
@@ -250,7 +249,7 @@ def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
         yield "warning", row["warning"]
 
 
-def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
+def _access_and_orders(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     """Yields rows on access to the run, refusals, audits and the owner's orders.
 
     An audit is a member's recomputation of a merge, and an order is a signed command such as a
@@ -275,7 +274,9 @@ def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
         yield f"order {order['number']}", order["words"]
 
 
-def _accounts(status: JsonObject, shown: int = _MEMBERS_SHOWN) -> Iterator[tuple[str, str | None]]:
+def _member_rows(
+    status: JsonObject, shown: int = _MEMBERS_SHOWN
+) -> Iterator[tuple[str, str | None]]:
     """Yields a row for each member. A bootstrap peer's `overview` adds their merged tokens."""
     overview = status["overview"]
     members = overview["accounts"] if overview else status["members"]
@@ -310,7 +311,7 @@ def _describe_member(member: JsonObject, status: JsonObject, path: str | None) -
     return ", ".join(facts)
 
 
-def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
+def _main_rows(status: JsonObject) -> list[tuple[str, str | None]]:
     """Returns the main rows, as pairs of a label and a text. Rows without text are not printed."""
     learner = status["learner"] or {}
     unit = figures.unit_of(status)

@@ -7,7 +7,7 @@
 
 A field gives its option a name, a type and a default. A `bool` is a switch, a `Literal` lists the
 choices, a `tuple[X, ...]` may be repeated, and a field without a default is required. A tuple of
-flags may fill one field.
+flags may fill one field. If each of them has a `key`, the field is a mapping with those keys.
 """
 
 import argparse
@@ -35,7 +35,7 @@ class Flag:
     choices: Collection[str] | None = None
     nargs: Literal["?", "*", "+"] | None = None
     const: object = None
-    """The value of the flag when it stands alone. Without `nargs`, it always does."""
+    """The value of the flag when it is given without one. Without `nargs`, it never takes one."""
     action: type[argparse.Action] | None = None
     key: str | None = None
     """The key that the flag sets, if its field is a mapping."""
@@ -126,6 +126,7 @@ class Argument:
 
     @property
     def is_repeated(self) -> bool:
+        """Whether the argument takes several values, by its `nargs` or as a `tuple[X, ...]`."""
         return self.flag.nargs in ("*", "+") or ... in get_args(_bare_type(self.field))
 
     @property

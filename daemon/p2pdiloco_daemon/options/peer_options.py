@@ -33,7 +33,7 @@ class Remembered:
     displaces: tuple[str, ...] = ()
     """The remembered options that contradict this one, and are dropped if it is given."""
     needs: str | None = None
-    """The option together with which this one is dropped."""
+    """The option on which this one depends. If that is dropped, so is this one."""
     saves_default: bool = False
     """Whether the option is saved even if it has its default value."""
 
@@ -67,6 +67,7 @@ class PeerOptions(SupervisedOptions):
         arguments = cls._remembered_flags()
         values: dict[str, Any] = {}
         unknown = []
+        # A leading operand, such as the FILE of `bootstrap`, is skipped.
         has_operand = bool(words) and not words[0].startswith("-")
         remaining = iter(words[1:] if has_operand else words)
         for word in remaining:
@@ -122,7 +123,11 @@ class PeerOptions(SupervisedOptions):
         return self._words([name for name in rules if name in changed or rules[name].saves_default])
 
     def merged(self, earlier: Self) -> Self:
-        """Returns these options, with those of an `earlier` start that they leave standing."""
+        """Returns these options, completed by the remembered ones of an `earlier` start.
+
+        An earlier option is restored unless it is given anew, is named by `--forget`, is displaced
+        by a given one, or needs one that is dropped in one of the last two ways.
+        """
         if "all" in self.forget:
             return self
         rules = self.remembered_fields()
@@ -182,7 +187,7 @@ class PeerOptions(SupervisedOptions):
                     words.append(flag)
                 case Mapping() as texts:
                     words += [f"{flag_of(name)}={text}" for name, text in texts.items()]
-                case values if field.default == ():
+                case values if field.default == ():  # The flag may be repeated.
                     words += [f"{flag}={write(value)}" for value in values]
                 case value:
                     words.append(f"{flag}={write(value)}")
