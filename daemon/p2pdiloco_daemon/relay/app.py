@@ -1,7 +1,8 @@
 """Builds and runs a dedicated relay, which waits to be claimed and then serves its run.
 
-Before a claim it relays for nobody. Afterwards p2pd grants a reservation to whoever asks, so the
-gate disconnects every peer that has not shown a certificate of the run within seconds.
+A new relay prints a secret *ticket*. A run's owner *claims* the relay by presenting that ticket
+with an invite to the run. Until then it relays for nobody. Afterwards p2pd relays for whoever asks,
+so the gate disconnects every peer that has not shown a certificate of the run within seconds.
 """
 
 import asyncio
@@ -38,7 +39,7 @@ from p2pdiloco_daemon.system.signals import run_until, stop_signals
 POLL_S = 20.0
 """The interval at which the relay reads the DHT, and asks a member for the owner's orders."""
 DISTANCES_POLL_S = 2.0
-"""The interval at which it checks which members lie across its uplink."""
+"""The interval at which it checks how far away each member is, for measuring its uplink."""
 
 UNREACHABLE = (
     "a relay is of use only where members can dial it: open or forward its TCP port, and name the "
@@ -61,8 +62,9 @@ async def run_relay(
 
 async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
     """Runs one host until the relay is claimed, and then another with the run's gate."""
-    last_port = NodeDirectory(directory, "", "", ()).listen_port  # This needs no run.
-    port = settings.port or await asyncio.to_thread(last_port, settings.listen)
+    # This reuses the last port if it is free. It needs no run, so the run's fields are empty.
+    choose_port = NodeDirectory(directory, "", "", ()).listen_port
+    port = settings.port or await asyncio.to_thread(choose_port, settings.listen)
     options = HostOptions(
         identity_path=directory / IDENTITY_FILE,
         gate=await asyncio.to_thread(closed_gate, directory),
@@ -124,7 +126,7 @@ async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
     await answer_claims(host, partial(join_run, run.directory))
     discovery = Discovery(host, run.membership_id)
     host.consult(discovery)
-    connected: list[str] = []
+    connected: list[str] = []  # `_watch_members` updates it in place for `_measure_uplink`.
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(discovery.keep_announced((RELAY_ROLE,)), name="announcing")
         tasks.create_task(_watch_members(host, discovery, connected), name="members")
@@ -143,7 +145,7 @@ async def _watch_members(host: Host, discovery: Discovery, connected: list[str])
             found = {member.peer for member in await discovery.members()}
             connected[:] = sorted(found & (await host.connections()).keys())
             if connected:
-                host.greet(random.choice(connected))
+                host.greet(random.choice(connected))  # A handshake brings the owner's new orders.
             counts = (len(connected), host.num_dependents)
             if counts != logged_counts:
                 logger.info("peers connected: %d; depending on this relay: %d", *counts)

@@ -1,6 +1,6 @@
 """Runs a peer for systemd or launchd, and restarts it after each crash.
 
-    python -P -m p2pdiloco_daemon.service.supervisor NOTES DIRECTORY [COMMAND] [OPTION...]
+    python -P -m p2pdiloco_daemon.service.supervisor LOG_FOLDER DIRECTORY [COMMAND] [OPTION...]
 
 The managers cannot do this themselves: launchd cannot tell a usage error from a crash, and neither
 launchd nor systemd before 254 backs off. This module imports little, since its process lives as

@@ -1,7 +1,8 @@
 """Carries the owner's results over to a successor: scores, the best model, credits and the export.
 
-They name a model by its versions and digests. In the successor, all earlier models count as version
-0, and the one from which it goes on has the digests of its genesis.
+Those results identify a model by its *label*: its fragments' versions and digests, and its epoch,
+which is the number of the last rollback before it. In the successor, all earlier models count as
+version 0, and the one from which it goes on has the digests of its initial weights (its genesis).
 """
 
 import json
@@ -72,6 +73,11 @@ class Relabelling:
         return evaluated.model_copy(update=fields)
 
     def _scores(self, scores: EvaluationHistory) -> EvaluationHistory:
+        """Relabels the evaluated models.
+
+        `beaten` marks a last model that the best one is to replace. It stays set only if the
+        successor goes on from that last model.
+        """
         fields: dict[str, object] = {"beaten": None}
         if scores.newest:
             fields["newest"] = self._model(scores.newest)
@@ -109,7 +115,8 @@ class Relabelling:
         write_members(staged, known.model_copy(update=fields))
 
     def _write_confirmation(self, staged: Path) -> None:
-        """Saves a core that knows its genesis to be final, and so waits for no member."""
+        """Writes a saved state of the core in which the initial weights are the confirmed final
+        model, so that the finished run waits for no member."""
         assert self.spec.genesis
         digests = self.spec.genesis.state_digests
         core = {

@@ -6,6 +6,9 @@ checked against the digest in its record. Nothing is written here. All calls blo
 A merge is applied as the releases up to 0.8.0 did, to the last bit. The factors of the outer step
 are frozen here, so that today's may change. The decoders and `outer_step` are still the core's, and
 must be copied here before their results change.
+
+`OldLog` finds and reads the files. `_after_merge` and the functions below it are the frozen
+arithmetic, whose formulas depend on the release's *rules*, a version such as "0.6" in the spec.
 """
 
 import hashlib
@@ -73,6 +76,8 @@ class OldState:
 
     @property
     def digest(self) -> str:
+        """The digest as its release made it: BLAKE3, or else BLAKE2b, or SHA-256 if there is no
+        momentum."""
         head = b"state" + struct.pack("<IQ", self.fragment, self.version)
         arrays = [self.anchor.view(np.uint8).data, self.momentum.view(np.uint8).data]
         if self.uses_blake3:
@@ -97,6 +102,7 @@ class Standing(NamedTuple):
     """How far a model is trained. Of two models of one run, the greater one is further."""
 
     epoch: int = 0
+    """The number of the owner's last rollback that the model follows."""
     tokens: int = 0
     num_merges: int = 0
 
@@ -134,7 +140,7 @@ class OldLog:
             return Standing()
         heads = self.heads()
         tokens = min(head.weight.tokens_total for head in heads)
-        with suppress(*DAMAGE):  # Only gossip has a tally, which counts a token in each fragment.
+        with suppress(*DAMAGE):  # Only gossip saved its tokens here, summed over the fragments.
             tokens += sum(int(count) for _, count in self._saved_core()["tally"]) // len(heads)
         epoch = min(head.weight.epoch for head in heads)
         return Standing(epoch, tokens, sum(head.version for head in heads))
@@ -146,10 +152,10 @@ class OldLog:
         return ()
 
     def verdicts(self) -> Values:
-        """Returns the saved core, with its verdicts on the model as today's core saves them.
+        """Returns the core's saved state, with today's keys on whether the model is final.
 
-        Early releases saved only the confirmation, which implies the agreement. Raises one of the
-        exceptions in `DAMAGE`.
+        Those keys are "agreed" and "confirmed". Early releases saved only the second, which implies
+        the first. Raises one of the exceptions in `DAMAGE`.
         """
         core = dict(self._saved_core())
         return {"agreed": core.get("confirmed"), **core}
@@ -232,7 +238,8 @@ class OldLog:
 
 
 def lead_of(directory: Path, spec: RunSpec) -> tuple[Lead, Path] | None:
-    """Returns by how much the node's old model is ahead, and its folder. This blocks."""
+    """Returns by how much the node's old model is ahead of the one from which the successor `spec`
+    goes on, and that old model's folder. Returns None unless it is ahead. This blocks."""
     if spec.predecessor is None:
         return None
     owners = Standing.of(spec.predecessor)
@@ -251,6 +258,7 @@ def _state_in(entry: Entry, fragment: Fragment) -> OldState:
 
 def _checked_state(path: Path, packed: bytes, fragment: Fragment, digest: str) -> OldState:
     """Unpacks a state. Raises StoreError unless it has the fragment's size and this digest."""
+    # The body has the anchor in float32, and may have a momentum of the same size.
     if len(packed) - _STATE_HEAD.size in (4 * fragment.size, 8 * fragment.size):
         magic, _, version, _ = _STATE_HEAD.unpack_from(packed)
         values = np.frombuffer(packed, np.float32, offset=_STATE_HEAD.size)
@@ -348,6 +356,7 @@ def _outer_step(old: OldSpec, record: Values) -> OuterStep:
     if decay and _is_planned(old) and _rules(old) >= "0.6":
         factor = math.sqrt(members)
     else:
+        # This is members ** (5 / 16), in the very operations that those releases used.
         fourth = math.sqrt(math.sqrt(members))
         factor = fourth * math.sqrt(math.sqrt(fourth))
     amended = record.get("amendment", {}).get("body", {}).get("outer_learning_rate")

@@ -10,9 +10,12 @@
     the size of an epoch                          a count of its shards
     TRL's reading of an RL script, before 0.4.0   a new description of the code
 
+The *conventions* say how the run's chats were written, such as whether they think. The *footprint*
+is the model's measured memory.
+
 Everything else opens as it is. Today's reader knows every format of shards that was ever written.
-An adapter is built from the signed layout, so experts keep the doubled rank and the adapted routers
-that peft gave them before the rules "0.5", and their scale.
+An adapter is built from the tensors' shapes in the signed spec. A mixture of experts from before
+`sync.rules = "0.5"` therefore keeps its doubled rank, its adapted routers and its scale.
 """
 
 import json
@@ -223,7 +226,10 @@ def _end_tokens(files: RunFiles) -> list[int]:
 
 
 def _describe_code_again(values: Values, old: RunFiles, new: RunFiles) -> None:
-    """Records the rewards and tools that the code has today, if its record went by names alone."""
+    """Inspects the run's RL code anew for its rewards and tools, and records them.
+
+    This is needed only if the old release found them by their names, and not as TRL reads a script.
+    """
     recorded = json.loads((old.task / CONTENTS_FILE).read_bytes())
     if recorded.get("follows_script"):
         return
@@ -269,10 +275,11 @@ def _shown_conventions(
 
 
 def _thinking_shown_by(chats: Sequence[str], tokenizer: PreTrainedTokenizerBase) -> Thinking | None:
-    """Returns the setting for chats that a release before 0.8.0 has rendered and left no record of.
+    """Infers the setting for thinking from chats that a release before 0.8.0 has rendered.
 
-    It is the one whose prompt has the most of what the chats have before their answers. The result
-    is None if the chats give no evidence, for example because they are documents.
+    Each setting puts its own *opening* between a question and its answer, such as an empty think
+    block. Of the openings that occur about as often as the commonest, the longest decides. The
+    result is None if the chats give no evidence, for example because they are documents.
     """
     usual_start, _ = around_question(tokenizer, Thinking())
     by_opening: dict[str, Thinking] = {}
@@ -327,7 +334,7 @@ def _write_held_out(data: Values, tokenizer: PreTrainedTokenizerBase, new: RunFi
     form = RowFormat(width=4, has_mask=False)
     _, held_out = _parts_of(data)
     rows = list(pack(held_out, tokenizer, data["sequence_length"], form.width))
-    step = -(-len(rows) // HELD_OUT_MAX)
+    step = -(-len(rows) // HELD_OUT_MAX)  # This rounds up, so at most HELD_OUT_MAX rows are kept.
     new.data.mkdir()
     Shard.write(new.data / HELD_OUT_SHARD, form.header, rows[::step])
 

@@ -67,6 +67,7 @@ class SecondPeer:
     directory: Path | None
     """None if `train` has never trained here, or if the directory is gone."""
     invite: str | None
+    """The key of the invite that the owner had made for the second peer, if there is one."""
 
     @classmethod
     def find(cls, owners: Path, signed: SignedSpec) -> SecondPeer:
@@ -88,9 +89,9 @@ class SecondPeer:
         if (self.directory / CONTROL_FILE).exists():
             save_record(staged, replace(load_record(self.directory), name=None, ended=None))
         words = remembered_options(self.directory) or ()
-        learners = [word for word in words if word.partition("=")[0] not in _NETWORK_FLAGS]
+        learner_words = [word for word in words if word.partition("=")[0] not in _NETWORK_FLAGS]
         (staged / LEARNER_OPTIONS_FILE).parent.mkdir(exist_ok=True)
-        write_whole(staged / LEARNER_OPTIONS_FILE, json.dumps(learners).encode(), ())
+        write_whole(staged / LEARNER_OPTIONS_FILE, json.dumps(learner_words).encode(), ())
         if self.signed.spec.data.source == "own":
             _copy_own_data(RunFiles.in_directory(self.directory), RunFiles.in_directory(staged))
 
@@ -99,21 +100,23 @@ class SecondPeer:
         known = read_members(self.owners)
         if known is None or self.invite is None:
             return known
-        seconds = [each for each in known.members if each.invite == self.invite]
-        others = [each for each in known.members if each not in seconds]
+        of_second_peer = [each for each in known.members if each.invite == self.invite]
+        others = [each for each in known.members if each not in of_second_peer]
         own = MemberEntry(
             peer=known.peer,
             name=OWNER_NAME,
             invite_name=OWNER_NAME,
-            wants_credit=any(each.wants_credit for each in seconds),
-            tokens_merged=sum(each.tokens_merged for each in seconds),
+            wants_credit=any(each.wants_credit for each in of_second_peer),
+            tokens_merged=sum(each.tokens_merged for each in of_second_peer),
         )
-        return known.model_copy(update={"members": (*others, own) if seconds else tuple(others)})
+        members = (*others, own) if of_second_peer else tuple(others)
+        return known.model_copy(update={"members": members})
 
     def relabelled(self, roster: Roster) -> Roster:
         """Lists the second peer's data as the owner's, so that the run counts it only once."""
         known = read_members(self.owners)
         peer = PeerId(known.peer) if known else None
+        # An entry that names no peer keeps its None.
         entries = tuple(
             each._replace(invite=self.signed.owner, peer=each.peer and peer)
             if each.invite == self.invite
@@ -123,14 +126,14 @@ class SecondPeer:
         return replace(roster, entries=entries)
 
     def _stage_addresses(self, staged: Path) -> None:
-        """Forgets the second peer's address, so that the owner's node does not miss it."""
+        """Forgets the second peer's address, so that the owner's node does not look for it."""
         known = read_members(self.owners) or MembersFile()
-        seconds = {
+        retired = {
             each.peer for each in known.members if self.invite and each.invite == self.invite
         }
         addresses = read_json(self.owners / _ADDRESSES_FILE, _Addresses)
         if addresses:
-            others = {peer: each for peer, each in addresses.root.items() if peer not in seconds}
+            others = {peer: each for peer, each in addresses.root.items() if peer not in retired}
             write_json(staged / _ADDRESSES_FILE, _Addresses(others))
 
     def _stage_traffic(self, staged: Path) -> None:

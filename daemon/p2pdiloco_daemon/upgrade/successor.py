@@ -3,7 +3,11 @@
 The successor is the next run of the same members. It has today's rules and recipe, the earlier
 run's files, and the newest model as its version 0, which is its `Origin`. Its progress, the owner's
 orders, the evaluations and the members' credits go on. The outer momentum, the error buffers and
-the optimizers' states do not. All calls block.
+the optimizers' states do not.
+
+The successor's files are first written to a staging folder (`staged`), which `_enter` then puts in
+place. A model's `Standing` says how far it is trained, and decides which model is the newest. All
+calls block.
 """
 
 import sys
@@ -175,18 +179,22 @@ def _origin(
     members_model: Path | None,
     second: SecondPeer,
 ) -> Origin | None:
-    """Returns the model to go on from, or None if the run has gone on from that one already."""
+    """Returns the model to go on from, or None if the run has gone on from that one already.
+
+    That is the owner's own, unless `members_model` names a member's, which must not be behind it.
+    """
     if isinstance(signed, OldSpec):
         nodes_log = OldLog.open(second.directory) if second.directory else None
         own = _owners_origin(OldLog(directory, signed), nodes_log, orders)
         if members_model is None:
             return own
-        owners = own.standing
+        owners_standing = own.standing
     else:
-        owners = Standing.of(signed.spec.predecessor) if signed.spec.predecessor else Standing()
+        predecessor = signed.spec.predecessor
+        owners_standing = Standing.of(predecessor) if predecessor else Standing()
     assert members_model
     origin = _members_origin(members_model, signed)
-    if origin.standing < owners:
+    if origin.standing < owners_standing:
         raise UserError(
             f"--continue-from: the model in {members_model} is behind the one from which the run "
             "goes on, or from before your last rollback; leave out the option"
@@ -277,7 +285,9 @@ def _signed_again(
 ) -> Iterator[Order]:
     """Yields the orders that hold in the successor, under their numbers.
 
-    A rollback has done its work, and each amendment applies from the successor's first merge.
+    Revocations are signed for the membership, and stay as they are. Rollbacks are dropped, since
+    they have done their work. All others are signed anew for the successor, and an amendment then
+    applies from its first merge.
     """
     for order in orders.orders:
         if order.is_revocation:
