@@ -78,7 +78,7 @@ class BootstrapPeerOptions:
 
     @property
     def preloader(self) -> Preloader:
-        """The place of the check's process, which stays empty if this node does not train."""
+        """Holds the check's process until it becomes the learner. It is empty without a learner."""
         return self.learner.preloader if self.learner else Preloader()
 
     @property

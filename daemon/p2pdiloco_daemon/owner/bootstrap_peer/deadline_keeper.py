@@ -1,8 +1,11 @@
 """Gives the orders that end a run by the deadline of `train --until`.
 
-`protocol/deadline.py` decides on them. Unlike a command's order, one for a deadline is given even
-if it cannot be saved, since a full disk must not keep the run from ending in time. It is saved once
-there is room.
+`Start` begins the run without the missing members, and `MoveEnd` amends its end to the tokens that
+fit. `Countdown` in `protocol/deadline.py` decides on both, from the facts that `DeadlineKeeper`
+gathers. `DeadlineSigner` signs and saves them.
+
+Unlike a command's order, one for a deadline is given even if it cannot be saved, since a full disk
+must not keep the run from ending in time. It is saved once there is room.
 """
 
 import asyncio
@@ -51,7 +54,7 @@ class Signer(Protocol):
 
     @property
     def moves(self) -> Mapping[int, int | None]:
-        """See `DeadlineFile.moves`."""
+        """The end in tokens that each amendment for a deadline has set, by the order's number."""
 
     async def give(self, order: Start | MoveEnd) -> bool:
         """Returns whether a new order was given."""
@@ -99,7 +102,7 @@ class DeadlineKeeper:
             if order and await self._signer.give(order):
                 self._tell(order, facts)
             hurry = self._countdown.hurry(facts, now)
-            if hurry:
+            if hurry:  # The end no longer waits for silent members that may hold a newer model.
                 self._shell.post(PartnersGivenUp())
             if hurry is Hurry.EVERYTHING:
                 self._result.skip_evaluation()
@@ -228,7 +231,8 @@ class DeadlineSigner:
             self._write(self._log())
 
     def _write(self, log: OrderLog) -> None:
-        # The moves are written first, so that no crash makes such an end pass for the owner's.
+        # The moves are written first. After a crash in between, an amendment that they did not
+        # list would be taken for an end that the owner has chosen.
         keep_moves(self._options.directory, self.moves)
         self._files.keep(log)
         self._unsaved.clear()
@@ -237,7 +241,8 @@ class DeadlineSigner:
 def _newest_tokens(node: Node) -> int:
     """Returns the tokens of the fragment that was merged last.
 
-    A peer that has been away takes a while to catch up, so the typical member's count stands in.
+    A peer that has been away takes a while to catch up, so it takes the median of the members'
+    counts if that is higher than its own.
     """
     own = max(head.tokens_total for head in node.read.heads())
     heartbeats = node.read.ready_heartbeats().values()

@@ -1,4 +1,11 @@
-"""Claims the owner's relays, and keeps the addresses in the bootstrap peer's invites current."""
+"""Claims the owner's relays, and keeps the addresses in the bootstrap peer's invites current.
+
+An `Audience` has this peer's addresses, and says who can reach them. New invites are printed when
+those addresses change.
+
+An invite also names `contacts`: members through which a newcomer can join while this peer is off.
+Invites from before anybody has joined have none, so those that stay unused are renewed once.
+"""
 
 import asyncio
 import logging

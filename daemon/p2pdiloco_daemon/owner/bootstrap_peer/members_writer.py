@@ -1,7 +1,11 @@
 """Keeps the lists of a run's members current.
 
 The members file is for the owner's commands. A run on the members' own data also has a roster,
-which is signed whenever it changes.
+which lists the members and the size of their data. `RosterSigner` issues it as an order when it
+changes.
+
+The `observer` runs this node's core. It is None before the run is signed, and in a peer that does
+not follow the merges.
 """
 
 import asyncio
@@ -66,14 +70,18 @@ class MembersWriter:
             await self.write(is_running=False)
 
     async def write(self, is_running: bool = True) -> None:
-        """Writes the file. The core gets the invites whenever it may wait for members."""
+        """Refreshes the registry from all its sources, updates the roster, and writes the file.
+
+        The core waits for members in a run with a roster, and at the start and the end of any run.
+        It is then also told the names of the invites, so that it can say who is missing.
+        """
         peer = self._peer
         owner_file = await asyncio.to_thread(peer.options.owner_files.read)
         peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
         shell = self._observer.shell if self._observer else None
         if shell and (self._roster or shell.node.read.progress().pauses_learner):
-            shell.post(self._listed(owner_file.invites))
-        invited = self._expected(owner_file.invites)
+            shell.post(self._invites_event(owner_file.invites))
+        invited = self._expected_invites(owner_file.invites)
         if self._roster and is_running:
             await self._roster.update(invited, self._downloading())
         if self._observer:
@@ -90,7 +98,7 @@ class MembersWriter:
         with self._outage:
             await asyncio.to_thread(self._save, peer.registry.file(is_running))
 
-    def _listed(self, invites: Sequence[InviteEntry]) -> InvitesListed:
+    def _invites_event(self, invites: Sequence[InviteEntry]) -> InvitesListed:
         """Returns the event that says who has joined with each personal invite, and which are
         unused."""
         members = self._peer.registry.entries.values()
@@ -108,8 +116,12 @@ class MembersWriter:
         }
         return InvitesListed(joined, tuple(each.name for each in unused), stages, names)
 
-    def _expected(self, invites: Sequence[InviteEntry]) -> list[str]:
-        """Returns one invite of each named person: the one that is in use, or else the newest."""
+    def _expected_invites(self, invites: Sequence[InviteEntry]) -> list[str]:
+        """Returns the keys of the invites that the roster is to list even before their first use.
+
+        Each named person has one: the invite that is in use, or else the newest. An invite whose
+        name `train` has made up counts only once it is used.
+        """
         options = self._peer.options
         if not options.run.spec.security.robust:  # The core cannot tell who has used which.
             return []
@@ -118,6 +130,7 @@ class MembersWriter:
         of_relays = {
             each.invite for each in registry.entries.values() if each.peer in registry.run.relays
         }
+        # Used invites sort last, and so replace a person's unused ones in `keys` below.
         usable = sorted(filter(self._is_usable, invites), key=lambda each: each.key in used)
         named = [
             each

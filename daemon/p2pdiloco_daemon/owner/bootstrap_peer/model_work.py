@@ -1,7 +1,8 @@
-"""Runs what loads the model on the owner's node, for as long as the machine's limits allow it.
+"""Runs the process that holds the model on the owner's node, within the machine's limits.
 
-That is the learner of `train`, or else the process that evaluates. A pause stops them and frees
-their memory, while the node goes on admitting members and following the merges.
+That is the learner of `train`, which also evaluates, or else a process that only evaluates. A pause
+stops it and frees its memory, while the node goes on admitting members and following the merges.
+Pauses and limits come from `control`. Each change of the learner is passed to `evaluating.use`.
 """
 
 import asyncio
@@ -132,7 +133,7 @@ class ModelWork:
             if self._control.must_stop:
                 return
         await self._do_without_learner(NoLearner.NONE)
-        await asyncio.Event().wait()
+        await asyncio.Event().wait()  # This waits until `run` cancels it.
 
     def _needs_learner(self) -> bool:
         return self._peer.options.serves_final_model or not self._concluded.is_set()
@@ -149,7 +150,7 @@ class ModelWork:
             self.is_unloaded.set()
 
     async def _prepare(self, learning: Learning) -> bool:
-        """Does what `Learning.admit` does, and brings the shards of the owner's data up to date."""
+        """Returns whether the learner may start, and if so tokenizes the owner's own data."""
         spec = self._peer.options.signed.spec
         options = learning.options
         try:

@@ -3,9 +3,10 @@
 The node goes offline while its traffic limit is used up. No other pause does that, since members
 depend on this node.
 
-p2pd cannot cap what it relays, so a peer under a limit leaves that to the run's other relays. But
-the public ones serve only tunnels, and any relay may fail, so the peer relays once members have no
-other way to each other. Relaying needs a restart of p2pd, so the peer does not go back on it.
+p2pd cannot cap the traffic that it relays, so a peer under a limit leaves relaying to the run's
+other relays. But public relays serve only members with a tunnel, and any relay may fail. The peer
+therefore starts to relay once members have no other way to each other. It never stops again,
+because each switch needs a restart of p2pd.
 """
 
 import asyncio

@@ -4,7 +4,9 @@ The node holds the newest model as any member does. Besides, it serves the initi
 each member's tokens, keeps states for a rollback, and writes the curves.
 `evaluation/run_evaluation.py` evaluates and concludes the run, and `model_work.py` trains in it.
 
+It is called the observer because it follows the merges even if it does not train.
 Start at `running_observer`, which builds the `Observer` and starts its background tasks.
+`OwnerContent` is what this node serves to peers.
 """
 
 import asyncio
@@ -153,6 +155,8 @@ class Observer:
             background["waits"] = self._absences.tell_of_waits()
         return background | self.evaluating.background_tasks()
 
+    # The status page reads the following six methods, as its `owner_view`.
+
     def invite_name_of(self, peer: PeerId) -> str | None:
         return self._peer.registry.invite_name_of(peer)
 
@@ -172,7 +176,10 @@ class Observer:
         return self._peer.registry.run.refused_newcomers
 
     async def _follow_write_limit(self) -> None:
+        """Applies the owner's limit on disk writes now, and again whenever the limits change."""
         control = self._peer.control
+        # An owner who trains spends `CHECKPOINT_SHARE` twice: on the learner's checkpoint, and on
+        # the best model and the kept states.
         num_shares = 1 + CHECKPOINT_SHARE if self._peer.learning else 1
         limits = None
 
@@ -229,7 +236,8 @@ async def running_observer(peer: BootstrapPeer) -> AsyncIterator[Observer]:
     if learning:
         cache = await learning.write_cache()
     else:
-        cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, not any(obstacles))
+        evaluates = not any(obstacles)
+        cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, evaluates)
     async with AsyncExitStack() as stack:
         curves = stack.enter_context(closing(CurveWriter(directory)))
         writes = peer.control.limits.write_bytes_per_day

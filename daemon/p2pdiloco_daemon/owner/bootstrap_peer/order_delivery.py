@@ -81,7 +81,7 @@ def bootstrap_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) ->
 
 async def carry_orders(peer: BootstrapPeer, discovery: Discovery, log: OrderLog) -> None:
     """Keeps sending the orders to a few members at a time, choosing those that lack them."""
-    checksums: dict[str, int] = {}
+    checksums: dict[str, int] = {}  # By member, the checksum of the log that it was last sent.
     while True:
         await asyncio.sleep(ROUND_S)
         try:

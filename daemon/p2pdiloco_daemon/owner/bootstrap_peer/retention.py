@@ -9,7 +9,10 @@ day's write budget is spent:
 - The state before each amendment is written anyway, and overdraws the budget.
 - Other states are skipped.
 
-When there are too many states, some are dropped, so that older ones lie further apart.
+When there are too many states, `thinned` drops some, so that older ones lie further apart.
+
+A `KeptState` only describes a state. A `Candidate` also has its weights. An `epoch` is the number
+of the last rollback that the model follows.
 """
 
 import asyncio
@@ -84,12 +87,12 @@ class CheckpointRetention:
         self._files = files
         self._node = node
         self._storage = storage
-        self._disk = KeptStates(kept_folder(files.directory), storage.store.scratch)
+        self._kept_states = KeptStates(kept_folder(files.directory), storage.store.scratch)
         # This lets the peer API serve a kept state to the members after a rollback.
-        storage.kept = self._disk
+        storage.kept = self._kept_states
         self._num_bytes = sum(map(storage.replica.state_bytes, range(node.config.num_fragments)))
         storage.disk.set_budget(KEPT, KEPT_SHARE, self._num_bytes)
-        self._written = self._disk.listed()
+        self._written = self._kept_states.listed()
         self._unwritten: KeptState | None = None
         """The best state or the last with all members, while it waits to be written."""
         self._lacks_room = False
@@ -97,7 +100,7 @@ class CheckpointRetention:
         """Whether an evaluated state has been offered in this period."""
         with logging_store_errors():
             # This removes what a crash has left of incomplete states.
-            self._disk.keep_only(self._written)
+            self._kept_states.keep_only(self._written)
 
     @property
     def best(self) -> KeptState | None:
@@ -141,8 +144,8 @@ class CheckpointRetention:
         if same and loss is None:
             return
         if same and same[0].loss is not None:
-            # After a rollback, the state's own loss replaces that of the average, which may have
-            # hidden the start of a jump.
+            # After a rollback, a kept state is evaluated again, and its new loss is saved. The old
+            # one was that of a running average, which may have hidden the start of a rise.
             if same[0].targets == kept.targets:
                 disk.save(KEPT, self._write, candidate)
             return
@@ -160,7 +163,7 @@ class CheckpointRetention:
     async def anchors_of(self, kept: KeptState) -> list[Vector]:
         """Returns the weights of a kept state. Raises P2PDilocoError."""
         await self._storage.disk.write_now(KEPT)
-        return await self._storage.disk.run(self._disk.anchors, kept)
+        return await self._storage.disk.run(self._kept_states.anchors, kept)
 
     async def run(self) -> None:
         """Offers a state in each period without an evaluation, since evaluation may be slow or
@@ -194,10 +197,10 @@ class CheckpointRetention:
         """
 
         def describe() -> None:
-            for kept in self._disk.listed():
+            for kept in self._kept_states.listed():
                 new = best.loss if best and kept.digests == best.digests else None
-                self._disk.describe(kept.model_copy(update={"loss": new}))
-            self._written = self._disk.listed()
+                self._kept_states.describe(kept.model_copy(update={"loss": new}))
+            self._written = self._kept_states.listed()
 
         await self._storage.disk.write_now(KEPT)
         await self._storage.disk.run(describe)
@@ -222,14 +225,14 @@ class CheckpointRetention:
             if not marks:
                 logger.warning("no state from before the amendment is kept for `rollback`")
             elif number not in marks and marks[-1] is None:
-                self._disk.describe(self._written[-1].model_copy(update=mark))
-                self._written = self._disk.listed()
+                self._kept_states.describe(self._written[-1].model_copy(update=mark))
+                self._written = self._kept_states.listed()
 
     def _write(self, candidate: Candidate) -> None:
         """Saves a state, or updates its description if it is already kept. Runs in the disk
         thread."""
         kept = candidate.kept
-        before = self._disk.listed()
+        before = self._kept_states.listed()
         try:
             same = next((each for each in before if each.targets == kept.targets), None)
             if same:
@@ -239,11 +242,11 @@ class CheckpointRetention:
                     "before_order": same.before_order or kept.before_order,
                     "has_all_members": same.has_all_members or kept.has_all_members,
                 }
-                self._disk.describe(same.model_copy(update=known))
+                self._kept_states.describe(same.model_copy(update=known))
             else:
                 self._add(candidate, before)
         finally:
-            self._written = self._disk.listed()
+            self._written = self._kept_states.listed()
             if self._unwritten is kept:
                 self._unwritten = None
 
@@ -271,15 +274,15 @@ class CheckpointRetention:
                     or same_version.has_all_members
                     or same_version.version in self._rollback_versions(epoch)
                 ):
-                    if kept.has_all_members:  # The two are less than a period apart.
-                        self._disk.describe(
+                    if kept.has_all_members:  # The earlier state is nearly the same model.
+                        self._kept_states.describe(
                             same_version.model_copy(update={"has_all_members": True})
                         )
                     return
-                self._disk.keep_only(others)
-        self._disk.write(kept, candidate.checkpoint)
+                self._kept_states.keep_only(others)
+        self._kept_states.write(kept, candidate.checkpoint)
         with self._files.locked():  # No rollback may name a state while it is being removed.
-            self._disk.keep_only(thinned(after, capacity, self._rollback_versions(epoch)))
+            self._kept_states.keep_only(thinned(after, capacity, self._rollback_versions(epoch)))
 
     def _capacity(self, num_kept: int) -> int:
         """Returns how many states fit on the disk, and warns once if none does."""
@@ -326,14 +329,18 @@ def thinned(states: Sequence[KeptState], num: int, named: Collection[int] = ()) 
 
 
 class AbsenceWatcher:
-    """Watches the core's `Attendance`, in a run on the members' own data."""
+    """Keeps the last model in which all members had a part, in a run on their own data.
+
+    It holds such a model in memory, and has it saved once a member with data is absent. A member's
+    `size` is that of its data, and None until it has announced any.
+    """
 
     def __init__(self, node: Node, retention: CheckpointRetention, export_command: str) -> None:
         self._read = node.read
         self._retention = retention
         self._export_command = export_command
         self._held: Candidate | None = None
-        """The last model with all members, until one of them goes."""
+        """The last model with all members, until one of them goes and it is saved."""
         self._digests: tuple[str, ...] = ()
         """The state digests of the model that was held last."""
         self._epoch = 0

@@ -62,6 +62,7 @@ class Conclusion:
         self._is_evaluated_here = is_evaluated_here
         self._own_general: StoredGeneral | None = None
         self._announced_model: int | None = None
+        """The tag of the final model for which `until_evaluating` has last returned."""
         self._told_at_tokens: int | None = None
         """The merged tokens of the last result that the owner was told."""
 
@@ -79,7 +80,7 @@ class Conclusion:
     def skip_evaluation(self) -> None:
         """Makes the run's end wait for checks, but for no evaluation and no member's result.
 
-        It holds from now on, also before the last step, until a run that has ended is extended.
+        It may be called before the run ends, and stays in force until an ended run is extended.
         """
         self._evaluations.skipping.set()
         self._evaluations.wake_up()
@@ -92,7 +93,8 @@ class Conclusion:
     async def until_evaluating(self) -> bool:
         """Waits until the run has a new final model to evaluate, or until it is concluded.
 
-        Returns True in the first case, which waits for the end of a pause.
+        Returns True in the first case. A new model counts only once neither a pause nor a check
+        holds up its evaluation.
         """
 
         def has_new_end() -> bool:
@@ -104,7 +106,7 @@ class Conclusion:
         return not self.concluded.is_set()
 
     async def until_stored(self) -> None:
-        """Waits until the directory has the final model, and says if an earlier one is better."""
+        """Waits until the final model is on disk, and so is any choice of an earlier one."""
         await final_model_saved(self._shell)
         await self._evaluator.save_choice()
 

@@ -10,6 +10,10 @@ change of either has the best model evaluated again.
 
 The base model is evaluated too, and answers held-out prompts (`samples`), for a comparison of
 before and after training.
+
+The "held" model is the one in this node's replica, and its `anchors` are its weights. A
+`sample_share` is the size of a sample, relative to the task's standard one. An `epoch` is the
+number of the last rollback, and not a pass over the data.
 """
 
 import asyncio
@@ -117,7 +121,7 @@ class Evaluator:
         """The digests of the last model whose evaluation failed."""
         self._diverged_epoch: int | None = None
         """The epoch of the model evaluated last, if its loss was not finite."""
-        self._compared_digests: tuple[str, ...] = ()
+        self._answered_digests: tuple[str, ...] = ()
         """The digests of the final model whose answers this process has already tried to
         generate."""
         self._comparison_problem: str | None = None
@@ -184,7 +188,8 @@ class Evaluator:
     async def result(self, is_evaluating: bool) -> RunResult:
         """Returns the model that a finished run is to export. Raises P2PDilocoError.
 
-        While the final model `is_evaluating`, the curve says if an earlier one is likely to win.
+        `is_evaluating` says that the final model's result is not in yet. The choice between it and
+        an earlier model then goes by the curve.
         """
         replica = self._storage.replica
         states = list(filter(None, (replica.state(p.index) for p in replica.fragments)))
@@ -313,9 +318,10 @@ class Evaluator:
     ) -> None:
         """Adds the final model to the curve on `sample_share`, and computes the run's result.
 
-        One evaluation serves both purposes unless `result_share` gives a larger sample. It is asked
-        again afterwards, since a peer's first evaluation tells it how many examples there are.
-        Only the result's sample can have an earlier model exported in place of a finite final one.
+        One evaluation serves both purposes unless `result_share` gives a larger sample. That is a
+        function because its answer may change once the first evaluation has counted the examples.
+        Unless the final model has diverged, only the result's sample decides whether an earlier
+        model is exported in its place.
         """
         self._is_concluding = True
         try:
@@ -341,10 +347,10 @@ class Evaluator:
     async def _add_answers(
         self, states: Sequence[FragmentState], evaluate: EvaluationFunction
     ) -> None:
-        """Has the final model answer. That comes last, so that a deadline costs no loss."""
+        """Has the final model answer the prompts, which comes last as a deadline may cut it off."""
         anchors, _ = await self._anchors_of(states)
         findings = await self._answers_of(anchors, evaluate)
-        self._compared_digests = _digests(states)
+        self._answered_digests = _digests(states)
         self._save(samples=findings.samples, general=findings.general)
 
     async def _answers_of(
@@ -359,9 +365,9 @@ class Evaluator:
     async def _add_earlier_answers(self, evaluate: EvaluationFunction) -> None:
         """Has the best model answer too, since it is exported in place of the final one."""
         of_final = self._history
-        compared_digests = self._compared_digests
+        answered_digests = self._answered_digests
         # The result counts as missing meanwhile, so that it is begun again if it is interrupted.
-        self._compared_digests = ()
+        self._answered_digests = ()
         self._save(samples=None, general=None)
         earlier = None
         try:
@@ -372,7 +378,7 @@ class Evaluator:
             earlier = EarlierAnswers(model=best, samples=findings.samples, general=findings.general)
         except Expected as error:
             self._report_comparison_failure(reason_of(error))
-        self._compared_digests = compared_digests
+        self._answered_digests = answered_digests
         self._save(samples=of_final.samples, general=of_final.general, earlier=earlier)
 
     @property
@@ -383,7 +389,7 @@ class Evaluator:
         return bool(best and newest and is_contender(best, newest))
 
     def save_timing(self, timing: ResultTiming) -> None:
-        """Saves what sizes the result, so that a restart expects and chooses the same sample."""
+        """Saves the speed of evaluation, so that a restart plans the same sample for the result."""
         if timing != self.result_timing:
             self.result_timing = timing
             self._save(trained_s=self.trained_s, result_timing=timing)
@@ -406,7 +412,7 @@ class Evaluator:
         states = self._held_states()
         newest = self._history.newest
         if self._is_evaluated(states):
-            self._compared_digests = _digests(states)
+            self._answered_digests = _digests(states)
             self._comparison_problem = f"{CUT_SHORT}, so the comparison with the base is incomplete"
             return
         self._failed_digests = _digests(states)
@@ -433,7 +439,7 @@ class Evaluator:
         """Returns the held states if they form a whole merged model, and otherwise an empty list.
 
         Only a final model may have fragments of version 0. Before that, such a model may be
-        incomplete, because an observer of gossip copies the fragments one by one.
+        incomplete, because under gossip this node copies the fragments from members one by one.
         """
         replica = self._storage.replica
         states = [state for p in replica.fragments if (state := replica.state(p.index))]
@@ -450,10 +456,9 @@ class Evaluator:
         A final model also needs one while its answers to the held-out prompts are missing.
         """
         states = self._held_states()
-        is_compared = self._history.samples is not None or self._compared_digests == _digests(
-            states
-        )
-        lacks_answers = self._node.is_finished and not is_compared
+        has_answers = self._history.samples is not None
+        has_tried_answers = has_answers or self._answered_digests == _digests(states)
+        lacks_answers = self._node.is_finished and not has_tried_answers
         return states if lacks_answers or not self._is_evaluated(states) else []
 
     def _is_evaluated(self, states: Sequence[FragmentState]) -> bool:
@@ -526,9 +531,10 @@ class Evaluator:
         history = self._history.followed_by(evaluated, is_inconclusive)
         self._diverged_epoch = None
         self.problem = None
-        self._compared_digests = ()
+        self._answered_digests = ()
         self._record(history, tokens, score)
-        # No wait may lie between these two, or the last loss would look like a jump from this one.
+        # No `await` may lie between `_record` and `offer`, because `_jump` compares the history's
+        # newest loss with that of the best kept state.
         if self._retention and candidate:
             self._retention.offer(candidate, evaluated.loss)
         self._log(evaluated)
@@ -637,7 +643,7 @@ class Evaluator:
         """Records and logs why the evaluation of `states` has not succeeded."""
         reason = reason_of(error)
         if self._is_evaluated(states):  # The loss is known, and only the comparison has failed.
-            self._compared_digests = _digests(states)
+            self._answered_digests = _digests(states)
             self._report_comparison_failure(reason)
         else:
             # A lack of memory is not logged while an earlier problem is still shown.

@@ -137,13 +137,16 @@ class HeldOutEvaluation:
 
 
 async def _score_of(model: LoadedModel, anchors: Sequence[Vector], share: float) -> HeldOutScore:
-    return (await model.evaluate_anchors(anchors, False, share, ANSWERS_S_MAX)).score
+    wants_answers = False
+    return (await model.evaluate_anchors(anchors, wants_answers, share, ANSWERS_S_MAX)).score
 
 
 async def _responses_of(
     model: LoadedModel, anchors: Sequence[Vector], budget_s: float
 ) -> Responses:
-    return (await model.evaluate_anchors(anchors, True, STANDARD_SAMPLE, budget_s)).responses
+    wants_answers = True
+    reply = await model.evaluate_anchors(anchors, wants_answers, STANDARD_SAMPLE, budget_s)
+    return reply.responses
 
 
 def _count_of_losses(has_model: bool, wanted: EvaluationOptions) -> Count:

@@ -3,6 +3,11 @@
 That is the node's learner, between its steps. A node without a learner, or with one that keeps
 failing, starts an evaluation process when it needs one, and ends it when it has been idle for a
 while. A paused node has neither.
+
+The task `run` owns that process. An evaluation asks for it by setting `_wants_process`, and `run`
+starts it, and ends it once that flag is cleared. `_changes` wakes each side when the other has
+acted. An account (`LocalEvaluations`) records the time spent on evaluations, which the schedule
+keeps within a budget. The learner has its own, and all evaluation processes share another.
 """
 
 import asyncio
@@ -204,7 +209,7 @@ class ModelProcess:
         return place.evaluations if place.is_up else None
 
     async def _retrying(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
-        """Evaluates, and tries again if no later evaluation makes up for a process's death."""
+        """Evaluates, and retries a final evaluation, since no later one would make up for it."""
         for _ in range(FINAL_RETRIES if wanted.is_final else 0):
             try:
                 return await self._once(anchors, wanted)
@@ -245,7 +250,8 @@ class ModelProcess:
             raise EvaluationHangs("the evaluation process has hung twice") from error
         finally:
             self._is_busy = False
-            self._wants_process &= is_reusable
+            if not is_reusable:
+                self._wants_process = False
             self._changes.notify()
 
     async def _loaded_process(self) -> EvaluationProcess:
@@ -255,7 +261,7 @@ class ModelProcess:
         """
         if self._wants_process and self._process and self._process.is_up:
             return self._process
-        self._wants_process = False
+        self._wants_process = False  # `run` must end a failed process before it starts another.
         self._changes.notify()
         await self._changes.until(lambda: self._process is None)
         began_at = _now()

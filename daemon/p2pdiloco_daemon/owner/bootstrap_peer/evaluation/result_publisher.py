@@ -89,6 +89,10 @@ class ResultPublisher:
         return bool(self._result and self._shell.finished.is_set() and self._result.is_of(digests))
 
     async def _answer(self, request: web.Request) -> web.Response:
+        """Sends the result, unless the path's `held` is its tag, which says that the member has it.
+
+        Such a request is the member's acknowledgement.
+        """
         answer = ResultAnswer()
         if not (self._signed and self._is_current):
             answer = ResultAnswer(is_coming=self._is_coming())

@@ -60,7 +60,7 @@ logger = logging.getLogger(__name__)
 async def find_obstacles(options: BootstrapPeerOptions) -> Obstacles:
     if options.flags.no_evaluate:
         return Obstacles("this peer was started with --no-evaluate")
-    is_loaded = options.preloader.free is not None
+    is_loaded = options.preloader.free is not None  # The check's process still holds the model.
     return await obstacles_of(options.signed.spec, options.device, is_loaded=is_loaded)
 
 
@@ -150,7 +150,8 @@ class RunEvaluation:
         if not self.conclusion.concluded.is_set():
             scorer = self._model.sentence
             evaluation = replace(evaluation, scorer=scorer, schedule=self._evaluations.reason)
-        # A new model's first loss is the same on any examples, so its change would say no more.
+        # A small sample's losses mislead, so their changes from the base are shown. A model that
+        # is not pretrained needs none of that, since it starts with the same loss on any examples.
         is_pretrained = self._options.signed.spec.model.checkpoint is not None
         shows_changes = is_pretrained and self._evaluations.has_small_curve
         return with_changes(evaluation) if shows_changes else evaluation
@@ -204,7 +205,7 @@ class RunEvaluation:
             logger.warning("the members get no result: %s", error)
 
     def _is_result_coming(self) -> bool:
-        """Whether a member that has finished should wait. A pause here may last for hours."""
+        """Whether a finished member should wait for the result. It need not wait out a pause."""
         awaits_partners = self._shell.node.read.progress().awaits_partners
         is_paused = self.conclusion.remaining() is Remaining.RESUME
         return not (self.conclusion.concluded.is_set() or is_paused or awaits_partners)

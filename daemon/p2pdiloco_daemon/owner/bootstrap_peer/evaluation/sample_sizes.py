@@ -49,7 +49,7 @@ class SampleSizes:
         costs = self._model.costs()
         if costs and costs.standard_sample_s:
             return costs.standard_sample_s
-        # No step has been taken yet from which the speed would follow.
+        # The speed follows from the learner's steps. Without any, the check's forecast is used.
         is_unpredicted = self._node.read.progress().awaits_start or not self._model.has_learner
         is_forecast_used = is_unpredicted and self._node.condition is not Condition.FINISHED
         return self._forecast.standard_sample_s if self._forecast and is_forecast_used else 0.0
@@ -85,6 +85,7 @@ class SampleSizes:
         saved = self._evaluator.result_timing  # from before a restart
         if not standard_sample_s and saved and saved.has_learner == self._model.has_learner:
             standard_sample_s = saved.standard_sample_s
+        # Without a deadline, the owner waits for the result, so a short run gets a smaller sample.
         is_awaited = math.isinf(self._time_left_s())
         return result_share(self.run_s(), standard_sample_s, self._model.held_out, is_awaited)
 

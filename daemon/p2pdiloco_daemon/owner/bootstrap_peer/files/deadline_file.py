@@ -56,7 +56,7 @@ def keep_moves(directory: Path, moves: dict[int, int | None]) -> None:
 
 
 def move_end(files: OwnerFiles, owner: Identity, tokens: int | None) -> Order | None:
-    """Issues the `amendment_to_move` the end, if there is one, and returns that order.
+    """Issues and returns the order that moves the end to `tokens`, or None if none is needed.
 
     This blocks, and raises StoreError or UserError.
     """
@@ -66,6 +66,7 @@ def move_end(files: OwnerFiles, owner: Identity, tokens: int | None) -> Order | 
         amendment = amendment_to_move(log, moves, files.signed.spec.end_tokens, tokens)
         if amendment is None:
             return None
-        # The file is written first, so that no crash makes this end pass for the owner's.
+        # The file is written first. After a crash in between, an amendment that it did not list
+        # would be taken for an end that the owner has chosen.
         keep_moves(files.directory, {**moves, log.next_number: amendment.end_tokens})
         return files.issue(log, owner, amendment)

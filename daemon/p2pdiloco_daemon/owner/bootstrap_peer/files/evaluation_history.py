@@ -1,4 +1,10 @@
-"""The stored results of the bootstrap peer's evaluations, and their summary for the owner."""
+"""The stored results of the bootstrap peer's evaluations, and their summary for the owner.
+
+During the run, each evaluation adds a point to the curve of the held-out loss. All points use the
+same sample of examples, so that they can be compared. At the end, the final model may get a
+`Result` on a larger sample. It then also answers some held-out prompts (`samples`), and is scored
+on general chats that are not from the run's data (`general`), which shows what it has forgotten.
+"""
 
 from dataclasses import replace
 from itertools import zip_longest
@@ -37,7 +43,7 @@ class EarlierAnswers(BaseModel, frozen=True):
 
 
 class ResultTiming(BaseModel, frozen=True):
-    """The speed of the last evaluation. Saved examples cannot be timed again."""
+    """The speed of the last evaluation, which a restart could not measure on saved losses."""
 
     standard_sample_s: float
     has_learner: bool = True
@@ -188,7 +194,8 @@ def with_changes(evaluation: Evaluation) -> Evaluation:
 
     A few examples may be far easier than the rest, but training changes their losses alike.
     """
-    if not evaluation.curve or evaluation.curve[0][0]:  # The base's point is at 0 tokens.
+    starts_at_base = evaluation.curve and evaluation.curve[0][0] == 0  # The base has 0 tokens.
+    if not starts_at_base:
         return evaluation
     _, base_loss = evaluation.curve[0]
     changes = [(tokens, loss - base_loss) for tokens, loss in evaluation.curve]

@@ -5,7 +5,9 @@ DIR/listen.json     its port
 DIR/runs/ID.json    the personal invites of the membership with this id
 
 A machine belongs to a person if it has joined any run with an invite of that person. It then gets
-the invites that are made for the same person, and no others. All calls block.
+the invites that are made for the same person, and no others. It asks for them at the rendezvous, a
+small peer with a lasting address on the owner's machine. A run's `subject` is a digest of its data
+and its model. All calls block.
 """
 
 import json
@@ -52,7 +54,8 @@ class PersonalInvite(BaseModel, frozen=True):
     name: str
     text: str
     kept: tuple[str, ...] | None = None
-    """The only peers that the invite still admits, or None unless it is closed."""
+    """The only peers that a closed invite still admits. It is None while the invite is open, and
+    empty once it is revoked."""
     is_withdrawn: bool = False
     """Whether a later start of the run has left the name out. A copy that was sent still admits."""
 
@@ -80,9 +83,14 @@ class InvitedRun(BaseModel, frozen=True):
     """The invites by their public keys."""
 
     def person(self, name: str) -> tuple[str, str]:
-        """Returns whom a name means. One that we made up means nobody on other data."""
+        """Returns the pair that identifies the person with this name across runs.
+
+        A name that the owner has given means the same person in every run. A placeholder such as
+        "friend-1" does so only among runs with the same subject, so its pair includes that.
+        """
         key = name.casefold()
-        return key, self.subject if re.fullmatch(rf"{PLACEHOLDER_PREFIX}\d+", key) else ""
+        is_placeholder = re.fullmatch(rf"{PLACEHOLDER_PREFIX}\d+", key)
+        return key, self.subject if is_placeholder else ""
 
     def invites_of(self, person: tuple[str, str]) -> list[PersonalInvite]:
         return [each for each in self.invites.values() if self.person(each.name) == person]
@@ -170,7 +178,8 @@ class People:
         check_certificate(certificate, run.membership_id, run.owner, peer)
         if invite.kept is not None and peer not in invite.kept:
             return None
-        # As at a run's gate, an expired invite needs sponsors who are not revoked.
+        # As at a run's gate, an expired invite still counts if members (its sponsors) have
+        # countersigned the certificate, and none of them is revoked.
         sponsors = (run.invites.get(link.credential.invite) for link in certificate.links[1:])
         is_broken = any(each and each.is_revoked for each in sponsors)
         is_sponsored = certificate.admitted_at is not None and not is_broken

@@ -1,4 +1,17 @@
-"""Collects what the bootstrap peer knows about members, for the members file and status page."""
+"""Collects what the bootstrap peer knows about members, for the members file and status page.
+
+Each source of facts writes its own fields of a member's `MemberEntry`:
+
+    take_gate      the invite, the admission and refused requests, from the admission gate
+    take_node      the name, liveness, orders, merged tokens and faults, from the core
+    take_self      the name, liveness and orders of the owner's own node, if that trains
+    take_tunnels   whether the member has a tunnel, from the network
+    MemberStages   the stage, progress, obstacle and result that the member reports (via `update`)
+
+`members_writer.py` has all of them refreshed before each write of the file. `update` is also called
+by `invite_addresses.py` for relays, and by `order_delivery.py` in a peer without a core. Facts
+about the whole run, such as this peer's addresses, go through `update_run`.
+"""
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -32,17 +45,21 @@ _ADVICE = {
 
 
 class MemberRegistry:
-    """The known members by peer id in `entries`, and the facts about the whole run in `run`.
+    """Holds an entry for each known peer, and the facts about the whole run.
 
     It begins with the members file that was saved before a restart.
     """
 
     def __init__(self, saved: MembersFile | None) -> None:
         self.entries = {entry.peer: entry for entry in saved.members} if saved else {}
+        """The entries by peer id."""
         self.run = MembersFile(member_addresses=saved.member_addresses if saved else ())
+        """The next members file, without the members and the time that `file` adds."""
         self.changes = Changes()
         self._refused_before = {peer: e.requests_refused for peer, e in self.entries.items()}
+        """The refused requests before this start. The gate counts only those since."""
         self._present: set[str] = set()
+        """The members that were alive at the last call of `news`."""
         for peer in self.entries:
             self.update(peer, is_alive=False)
 
@@ -68,13 +85,14 @@ class MemberRegistry:
             self.update(peer, invite=invite, invite_name=name, admitted_at=certificate.admitted_at)
         for peer, count in gate.refusals_by_peer.items():
             self.update(peer, requests_refused=self._refused_before.get(peer, 0) + count)
-        refused = (
-            f"{label_of(peer, invite_names.get(invite, ''), '')} has tried to join with "
-            f"{refusal.value}. {_ADVICE.get(refusal, _NEW_INVITE)}"
-            for invite, (peer, refusal) in gate.refused_invites.items()
-            if refusal in _ADVICE or not (peer in self.entries and self.entries[peer].is_member)
-            if refusal is not Refusal.REVOKED
-        )
+        refused = []
+        for invite, (peer, refusal) in gate.refused_invites.items():
+            has_other_version = refusal in _ADVICE
+            is_newcomer = not (peer in self.entries and self.entries[peer].is_member)
+            if (has_other_version or is_newcomer) and refusal is not Refusal.REVOKED:
+                label = label_of(peer, invite_names.get(invite, ""), "")
+                advice = _ADVICE.get(refusal, _NEW_INVITE)
+                refused.append(f"{label} has tried to join with {refusal.value}. {advice}")
         self.update_run(refused_newcomers=tuple(refused))
 
     def take_addresses(self, members: Iterable[Sequence[str]]) -> None:
@@ -93,24 +111,25 @@ class MemberRegistry:
                 self.update(peer, has_tunnel=False)
 
     def take_node(self, node: Node, tokens: Mapping[str, int], refusals: Mapping[str, int]) -> None:
-        """Records the observer's view of the members and the run, and the tally's counts.
+        """Records what the core knows of the members and the run.
 
-        Peers that are known only from other members' gossip get no entry.
+        `tokens` and `refusals` are each peer's merged tokens and refused contributions, summed over
+        the fragments. Peers that are known only from other members' gossip get no entry.
         """
         heads = node.read.heads()
         flagged = node.read.defences().flagged
-        started = time.time() - node.read.now()
+        to_unix_time = time.time() - node.read.now()  # The core's clock has another origin.
         for member in node.read.members():
             beat = member.heartbeat
             if beat:
-                num_orders = beat.orders[0] if beat.orders else 0
+                num_orders, _checksum = beat.orders or (0, 0)
                 self.update(member.peer, name=member.name, num_orders=num_orders)
                 has_same_model = beat.is_drained and beat.heads == heads
                 self.update(
                     member.peer, wants_credit=beat.wants_credit, has_final_model=has_same_model
                 )
             if member.peer in self.entries and member.last_news_at > float("-inf"):
-                self.update(member.peer, last_seen=started + member.last_news_at)
+                self.update(member.peer, last_seen=to_unix_time + member.last_news_at)
         for peer in map(PeerId, {*self.entries, *tokens, *refusals}):
             self.update(
                 peer,

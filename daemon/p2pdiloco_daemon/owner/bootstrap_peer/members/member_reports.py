@@ -1,7 +1,10 @@
 """Receives the members' reports of their stages and results, and tells the owner of them.
 
 A report is the member's own claim. All that it decides in the run is how long a newcomer with its
-own data is waited for, within a bound. Only members that keep their own data report a result.
+own data is waited for, within a bound.
+
+`MemberStages` receives the reports. In a run on the members' own data, each member also reports its
+scores of the final model, and `MemberResults` waits for those and lists them.
 """
 
 import asyncio
@@ -170,7 +173,10 @@ class MemberStages:
 
 
 class MemberResults:
-    """Reads the registry. `final_model` returns a `model_tag`, or None while the run goes on."""
+    """Waits for the members' scores of the final model to reach the registry, and lists them.
+
+    `final_model` returns the number that identifies that model, or None while the run goes on.
+    """
 
     def __init__(
         self, registry: MemberRegistry, final_model: Callable[[], int | None], accuracy_name: str

@@ -2,7 +2,10 @@
 
 A fork or a rollback may still undo recent merges, so those are counted from the chain and never
 saved. Older merges are settled into saved totals before the chain forgets them. The owner's
-rollback can undo settled merges too, so some subtotals are kept as well.
+rollback can undo settled merges too, so the totals at some earlier merges are kept as subtotals.
+
+A `Chain` has the newest merge records of one fragment's lineage. A record's `epoch` is the number
+of the last rollback before it, and its `tokens_total` counts all tokens merged up to it.
 """
 
 from collections import Counter
@@ -107,12 +110,13 @@ class Tally:
                 self.tokens.subtract(merge.tokens)
                 self.refusals.subtract(merge.refused)
         if chain.head and chain.head.epoch > self._settled.epochs.get(fragment, 0):
+            # Merges have followed a rollback, whose target is the merge before the first of them.
             epoch = chain.head.epoch
             first = next(record for record in chain.records if record.epoch == epoch)
             self._unsettle(fragment, first.version - 1, first.tokens_total - first.tokens)
             self._settled.epochs[fragment] = epoch
             self._is_saved = False
-        elif (chain.version, chain.digest) in targets:
+        elif (chain.version, chain.digest) in targets:  # No merge has followed the rollback yet.
             self._unsettle(fragment, chain.version, chain.tokens_total)
         settled = self._settled.versions.get(fragment, 0)
         for record in chain.records:
@@ -136,6 +140,7 @@ class Tally:
             tokens = _largest(subtotals[-1].tokens + Counter(merge.tokens))
             subtotals.append(_Subtotal(tokens_total=merge.tokens_total, tokens=tokens))
             while len(subtotals) > SUBTOTALS_MAX:
+                # Drop the subtotal whose two neighbours are closest, by the ratio of their ages.
                 ages = [merge.tokens_total - subtotal.tokens_total + 1 for subtotal in subtotals]
                 most_crowded = min(range(1, SUBTOTALS_MAX), key=lambda i: ages[i - 1] / ages[i + 1])
                 del subtotals[most_crowded]

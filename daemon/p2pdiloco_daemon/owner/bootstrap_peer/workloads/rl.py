@@ -1,7 +1,11 @@
 """The workload of the bootstrap peer in an RL run.
 
 The workload collects each step's results from the members, for the status page, the metrics and
-TensorBoard. It also follows the members on which the reward keeps failing.
+TensorBoard. A step is one merge, so fragment 0's version numbers the steps. A `share` is the part
+of a step's episodes that one member has learnt from.
+
+A member has an `Outage` while the reward keeps failing on it. Once all members have one, the
+workload gives the run up, if need be after it has seen the reward fail on this machine too.
 """
 
 import asyncio
@@ -153,7 +157,10 @@ class RlBootstrapWorkload(BootstrapWorkload):
                 self._is_given_up.set()
 
     async def _ask_for_outages(self, members: Sequence[MemberView]) -> None:
-        """Renews the outages. A member has a new one only if it has stepped aside."""
+        """Refreshes the outages.
+
+        A member with a new outage stops being ready, so a ready one is asked only if it had one.
+        """
         peers = self._own_peers()
         peers += [each.peer for each in members if not each.is_ready or each.peer in self._outages]
         step = max(0, self._shell.node.read.fragment(0).version)
@@ -195,8 +202,8 @@ class RlBootstrapWorkload(BootstrapWorkload):
         peers = self._own_peers()
         peers += [member.peer for member in alive if member.is_ready and not member.is_flagged]
         async with asyncio.TaskGroup() as tasks:
-            answers = [
-                tasks.create_task(self._ask(peer, step, 0 if index else EPISODES_MAX))
+            answers = [  # Only the first member is asked for episodes, which `_take` relies on.
+                tasks.create_task(self._ask(peer, step, EPISODES_MAX if index == 0 else 0))
                 for index, peer in enumerate(random.sample(peers, min(len(peers), MEMBERS_MAX)))
             ]
         return [answer.result() for answer in answers]
@@ -206,13 +213,13 @@ class RlBootstrapWorkload(BootstrapWorkload):
         node = self._shell.node
         return [node.config.me] if node.read.training().has_learner else []
 
-    async def _ask(self, peer: str, step: int, count: int) -> Results:
+    async def _ask(self, peer: str, step: int, num_episodes: int) -> Results:
         own = self._peer.learning.workload if self._peer.learning else None
         if peer == self._shell.node.config.me and isinstance(own, RlWorkload):
-            return own.results(step, count)
+            return own.results(step, num_episodes)
         try:
             async with asyncio.timeout(ASK_S):
-                return await fetch_results(self._peer.exchange, peer, step, count)
+                return await fetch_results(self._peer.exchange, peer, step, num_episodes)
         except (OSError, PeerError) as error:
             logger.debug("the curves lack the results of %s: %s", peer, error)
             return Results()
