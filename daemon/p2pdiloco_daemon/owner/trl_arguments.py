@@ -69,7 +69,9 @@ def settings_of(script: Script) -> dict[str, Any]:
     for name in sorted(script.keys.intersection(_COUNTERPARTS)):
         with suppress(Unreadable):
             value = script.literal(name)
-            if value is not None and value in _FIXED.get(name, (value,)):
+            is_allowed = name not in _FIXED or value in _FIXED[name]
+            if value is not None and is_allowed:
+                # TRL counts the turns that call tools, and a run also counts the final answer.
                 counts_calls = name == "max_tool_calling_iterations" and isinstance(value, int)
                 settings[_COUNTERPARTS[name]] = value + 1 if counts_calls else value
     return settings

@@ -6,6 +6,9 @@ Everything here is pure. The draft is made in four steps:
     2. The columns to learn from are named.
     3. The task, the length and the adapter's targets are fitted to the data's tokens.
     4. A fine-tuning run without an end gets a default number of epochs.
+
+`described_run` takes the first two, and `choose_draft` all four. The data can only be read by a
+draft, so `described_run` is also called early, with facts that are not `is_sampled` yet.
 """
 
 from contextlib import suppress
@@ -78,7 +81,7 @@ def choose_draft(
     notes += data.notes
     if data.tokens:
         draft = _fitted(draft, data.tokens)
-        # `train` has the reading in its summary.
+        # How the first example is read is only a detail here, since `train`'s summary shows it.
         notes += [*data.tokens.notes, *map(Detail, data.tokens.reading)]
     if "inner.learning_rate" in options.settings and with_defaults(draft).inner.optimizer == "muon":
         notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")

@@ -1,7 +1,10 @@
 """Inspects the data that the options name, from one listing and one sample of each file.
 
 What is looked for depends on the kind of run, so the data's place and kind are found first. The
-rows are then read as the run that they and the options describe would read them.
+options and those facts give a first draft, and the rows are then read as that draft would read
+them. `base` is the folder of the spec file, and `reading` holds the keys of [data] that say how to
+read a row, such as its columns. With `must_settle`, unclear columns are asked about or are an
+error.
 """
 
 import asyncio
@@ -85,7 +88,8 @@ def inspect_data(
         return facts
     # `new` does not wait for a hub that it could not reach for the model.
     may_ask_hub = must_settle or bool(model and model.config)
-    has_rows = draft.traits.has_sequences and (may_ask_hub if draft.data.dataset else options.data)
+    is_readable = may_ask_hub if draft.data.dataset else bool(options.data)
+    has_rows = draft.traits.has_sequences and is_readable
     reading: Keys = {key.removeprefix("data."): value for key, value in options.columns.items()}
     facts = replace(facts, reading=reading)
     # Columns matter if the owner names some, if the task is still open, or if it learns answers.
@@ -162,7 +166,7 @@ def _may_have_pictures(
 
 
 def _is_picture_run(file: Path) -> bool:
-    """Returns whether the file describes such a run, which resumes without its picture files."""
+    """Returns whether the spec file's task learns from pictures."""
     with suppress(UserError):
         task = read_tables(file).get("task") if os.path.isfile(file) else None
         return task_traits(str(task)).takes_pictures
@@ -183,7 +187,8 @@ def _checked_rows(draft: RunSpec, base: Path, cache: SampleCache) -> dict[str, o
     fault, which an edit of the draft may mend, is left to the check that precedes the signing.
     """
     traits = draft.traits
-    has_rows = traits.has_sequences and traits.reader == TaskTraits().reader
+    has_usual_reader = traits.reader == TaskTraits().reader
+    has_rows = traits.has_sequences and has_usual_reader
     if not (has_rows and draft.data.paths) or draft.data.max_tokens:
         return {}
     data = with_defaults(draft).data
@@ -191,14 +196,16 @@ def _checked_rows(draft: RunSpec, base: Path, cache: SampleCache) -> dict[str, o
         sources, report = cache.listing(data, base)
         records = (record for _, record in read_sources(sources, data, report))
         head = until_full(islice(records, ROWS_MAX), lambda each: len(str(each)), CHARACTERS_MAX)
-        deque(head, maxlen=0)
-        if next(records, None):
+        deque(head, maxlen=0)  # Reading these rows fills the report.
+        if next(records, None):  # The data is too large to read now.
             return {}
     except EmptyFileError:
         raise
     except UserError:
         return {}
+    # The only such key says whether a number that answers a multiple choice is a position or text.
+    # "text" is not written to the spec, where it would go on applying after the data has changed.
     numbers = settled(data, report).answer_numbers
-    if numbers in (data.answer_numbers, "text"):  # A stale "text" would hide a change of the data.
+    if numbers in (data.answer_numbers, "text"):
         return {}
     return {"answer_numbers": numbers}

@@ -137,8 +137,10 @@ def forecast_run(
     targets_per_token = data.num_targets / data.num_tokens
 
     def work_with(size: int) -> Work:
+        """Forecasts the parts of the run for a group of `size` members."""
         expected = forecast(spec, group.of(size))
         pace = expected.pace
+        # These are the times of a forward pass, per target token and per token of any kind.
         target_s = FORWARD_SHARE * pace.step_s / step_tokens
         reading_s = target_s * targets_per_token
         return Work(
@@ -207,6 +209,7 @@ def _needs(spec: RunSpec, precision: Precision) -> report.NodeNeeds:
     unlimited_device = Device(sys.maxsize, fastest, cpu_threads=1)
     usual_fit = plan_fit(spec, unlimited_device, Preferences())
     file_bytes = sum(file.num_bytes for file in listed(spec))
+    # A member starts to train once it has the first shard.
     later_shard_bytes = sum(shard.num_bytes for shard in training_shards(spec)[1:])
     state_bytes = sum(
         packed_state_bytes(p.size, spec.rounds.stores_momentum) for p in fragments_of(spec)
@@ -228,8 +231,9 @@ def _step_tokens(spec: RunSpec, data: DataFacts | None) -> float:
 
 
 def _answers_s(task: Task, budget_s: float, reading_s: float, writing_s: float) -> float:
-    """Estimates the time of one model's sample answers and general chats, from the times per token.
+    """Estimates the time of one model's sample answers and general chats.
 
+    `reading_s` is the time to read one token, and `writing_s` that to add one to every answer.
     The prompts form one padded batch, which is done when the longest answer is.
     """
     prompts = sample_prompts(task) if task.spec.traits.has_held_out else []

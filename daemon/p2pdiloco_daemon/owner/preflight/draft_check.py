@@ -285,7 +285,7 @@ def _try_with_placement(
     If `precision` is None, it uses the precision that a member would choose.
     """
     task = open_task(spec, RunFiles.in_directory(request.directory))
-    before = None
+    before = None  # It is measured only if a learner may take over the model.
     loads_base = built.original_logits is None
     if loads_base and placement.device == request.preloader_device and not workload.generates:
         before = measure_device(spec, placement.device, threads=1)
@@ -339,7 +339,8 @@ def _try_with_placement(
             workload.try_generating(spec, model, placement.device)
     preloaded = None
     # No learner computes in float32 on weights that are held in 16 bits, as `load_model` may.
-    if before and (precision != "float32" or placement.precision == "float32"):
+    widens_weights = precision == "float32" and placement.precision != "float32"
+    if before and not widens_weights:
         assert precision
         preloaded = Preloaded(model, replace(fit, precision=precision), before)
     return Tried(difference, step, balancing_weight, load_s, preloaded)

@@ -40,9 +40,9 @@ FIRST_IMAGES = 8
 """The images of the first update. A single image would skip batch normalization."""
 CPU_TOKENS = 256
 GPU_TOKENS = 2048
-"""The tokens to which a sequence is cut. From about there on, more are hardly faster each."""
+"""The tokens to which a sequence is cut. Beyond them, the time per token hardly falls any more."""
 TIMED_S = 2.0
-"""The time within which further updates refine the estimate, if the second leaves any."""
+"""The time for all timed updates. While some is left, a larger update refines the estimate."""
 SAMPLED_EXAMPLES = 512
 """The mean of this many examples is within about 5 % of the data's, even if lengths vary widely."""
 
@@ -123,9 +123,12 @@ def take_first_step(
 class ShortStream:
     """Supplies a task's examples cut to `length` tokens, and tells what they cost uncut.
 
-    A token costs one product for each weight, and its attention about `width` products for each
-    layer and each token of its sequence. The overhead of an update includes a common prefix, which
-    is therefore kept beside those tokens, and costs nothing here.
+    The unit of cost is one token's multiplications, one for each weight. Its attention adds about
+    `width` multiplications for each layer and each token of its sequence.
+
+    The examples may share a prefix, such as a system message, which an update computes only once.
+    With `has_overhead`, its time is part of the measured overhead. The prefix is then kept in
+    addition to the `length` tokens, and costs nothing here.
     """
 
     def __init__(
@@ -200,9 +203,9 @@ class Updates:
             num_steps = affordable
             _, taken_s = self._update(num_steps)
             left_s -= taken_s
-        worth = self.stream.last_worth if self.stream else num_steps * self.unit
+        num_timed_examples = self.stream.last_worth if self.stream else num_steps * self.unit
         overhead_s = min(overhead_s, taken_s)
-        step_s = overhead_s + (taken_s - overhead_s) * batch_size / worth
+        step_s = overhead_s + (taken_s - overhead_s) * batch_size / num_timed_examples
         return loss, BatchTime(step_s, overhead_s)
 
     def _update(self, num_steps: int) -> tuple[float, float]:

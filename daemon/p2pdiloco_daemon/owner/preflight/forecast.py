@@ -1,7 +1,8 @@
 """Forecasts how a group of members would train a run: its pace, its merges, its gain and its time.
 
-`forecast` gives the nodes' own planners what a node of that group would measure. Every figure of
-the check that depends on a group comes from its result; see `assessment.py`.
+`forecast` makes up the measurements that a node of that group would take, such as step times and
+uplinks, and runs the nodes' own planners on them. Every figure of the check that depends on a group
+comes from its result; see `assessment.py`. A `density` is the share of values that a payload sends.
 
 The `TimeForecast` tells the owner how long `train` takes. The `WorkForecast` is stored, and the
 owner's node plans its deadline and its evaluations by it.
@@ -110,7 +111,7 @@ class Forecast:
 
 
 def forecast(spec: RunSpec, group: Group) -> Forecast:
-    """Forecasts a built run by the plan of the fastest member, if that had the median uplink."""
+    """Forecasts a built run, as a member with the top speed and the median uplink would plan it."""
     assert spec.genesis
     config = config_from_spec(spec, run_id="", me=PeerId(""))
     pace = _pace_of(spec, group)
@@ -264,7 +265,7 @@ def _pace_of(spec: RunSpec, group: Group) -> Pace:
 
 
 def _measurements(config: NodeConfig, group: Group, pace: Pace) -> Measurements:
-    """Returns what the planning member has measured in the middle of the run."""
+    """Returns what the planning member would have measured by the middle of the run."""
     steps_s = [pace.step_s / config.batch_steps / member.speed for member in group.members]
     uplinks = [member.uplink_mbit * 1e6 / 8 for member in group.members]
     scale = Scale(

@@ -76,6 +76,7 @@ class InputRecord(BaseModel, frozen=True):
     pictures: dict[str, InputFile] = {}
     """The files that rows name, which no listing of the data need include."""
     hub: dict[str, dict[str, str]]
+    """The id of each file's content, by repository on the hub and by path."""
 
 
 def begin_record(draft: RunSpec, base: Path) -> InputRecord:
@@ -90,8 +91,8 @@ def begin_record(draft: RunSpec, base: Path) -> InputRecord:
 def subject_of(draft: RunSpec, base: Path) -> str:
     """Returns a digest of all that the draft's members would get of the owner's data and model.
 
-    Tries that differ only in how they train have the same one. No file is read in full, so one
-    that was merely touched counts as other data.
+    Drafts that differ only in how they train have the same digest. It covers the files' stamps and
+    not their content, so a file that was merely touched counts as other data.
     """
     stamps = {name: _stamp(base / name) for name in _listed(draft, base, known={})}
     data = draft.data.model_dump(mode="json", exclude={"sequence_length"})
@@ -122,11 +123,14 @@ def with_digests(
     budget_bytes = max(QUICK_BYTES, BYTES_PER_TOKEN_MAX * max_tokens) if max_tokens else inf
 
     def with_digest(name: str, stamp: Stamp | None) -> InputFile:
+        """Hashes a file, unless it is data beyond the budget or has changed since its stamp."""
         nonlocal budget_bytes
-        if stamp and name not in models:
+        if stamp is None:
+            return InputFile(stamp=None)
+        if name not in models:
             budget_bytes -= stamp.num_bytes
-        if stamp is None or (budget_bytes < 0 and name not in models):
-            return InputFile(stamp=stamp)
+            if budget_bytes < 0:
+                return InputFile(stamp=stamp)
         digest = digests.get(name) or _digest(base / name)
         return InputFile(stamp=stamp, sha256=digest if _stamp(base / name) == stamp else None)
 

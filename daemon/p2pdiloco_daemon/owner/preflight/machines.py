@@ -1,7 +1,12 @@
 """Tells which common machines can join a run, by the estimates and the plan that `join` uses.
 
-In an RL run, all members must hold the base alike, so the smallest card decides whether that is in
-4 bits. Quantizing makes the model a little worse and rules out vLLM, so it has to earn its place.
+`who_can_join` returns an `Admission` for each of `CARDS_GIB`, the smallest card first, and then for
+each of `MACS_GIB`. The functions that take such a list rely on that order.
+
+In an RL run, all members must hold the base in the same precision, so the smallest card decides
+whether that is 4 bits. Quantizing makes the model a little worse and rules out vLLM. It is
+therefore advised only if more cards can join, or if the smallest generates far more answers
+(`rows`) at once.
 """
 
 import sys
@@ -13,7 +18,7 @@ from rich.filesize import decimal
 
 from p2pdiloco.models.hardware.devices import DeviceTraits, hopeful_traits
 from p2pdiloco.models.memory.capacity import Capacity, FreeMemory, MemoryEstimate
-from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS, Device, Precision, Preferences
+from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS, Device, Fit, Precision, Preferences
 from p2pdiloco.models.memory.ladder import could_load_in_4bit, plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.figures import plural
@@ -135,33 +140,23 @@ def is_better(quantized: Sequence[Admission], plain: Sequence[Admission]) -> boo
 
 def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes: int) -> Admission:
     """Returns the precision and memory with which a machine with `free` bytes would train."""
-    assert spec.genesis
     capacity = _capacity(kind, free)
     traits = capacity.traits
-    wanted = Preferences()
-    needs = capacity.estimate(spec, traits)
+    smallest = capacity.estimate(spec, traits)
     can_join = capacity.admits(spec)
+    precision: Precision | None = None
     num_rows = 0
     if can_join:
-        frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
-        is_large = spec.genesis.num_parameters + frozen >= BF16_MIN_PARAMETERS
-        if traits.shares_host_memory:
-            free -= needs.other_bytes
-        device = Device(free, traits.precision if is_large else "float32", traits=traits)
-        if workload_needs(spec).has_worker:
-            fit = plan_learner(spec, device, wanted, TORCH)
-            num_rows = num_rows_of(spec, device, fit)
-        else:
-            fit = plan_fit(spec, device, wanted)
-        wanted = Preferences(precision=fit.precision)
-        needs = estimate_memory(spec, [kind], wanted, is_sharded=False)
-        if fit.offloads_activations:
-            needs = needs.offloading[fit.num_streamed_layers]
-    elif needs.offloading:
-        needs = needs.given(gpu_bytes=free)
+        # A Mac's learner shares its memory with the rest of the node.
+        device_bytes = free - smallest.other_bytes if traits.shares_host_memory else free
+        fit, num_rows = _plan(spec, traits, device_bytes)
+        precision = fit.precision
+        needs = _needs_with(spec, kind, fit)
+    else:
+        needs = smallest.given(gpu_bytes=free) if smallest.offloading else smallest
     return Admission(
         machine=machine,
-        precision=wanted.precision,
+        precision=precision,
         card_bytes=needs.gpu_bytes,
         host_bytes=needs.host_bytes,
         download_bytes=download_bytes,
@@ -172,13 +167,32 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
     )
 
 
+def _plan(spec: RunSpec, traits: DeviceTraits, free_bytes: int) -> tuple[Fit, int]:
+    """Returns the fit that a learner would choose, and the rows of its rollout worker or 0."""
+    assert spec.genesis
+    frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
+    is_large = spec.genesis.num_parameters + frozen >= BF16_MIN_PARAMETERS
+    device = Device(free_bytes, traits.precision if is_large else "float32", traits=traits)
+    if workload_needs(spec).has_worker:
+        fit = plan_learner(spec, device, Preferences(), TORCH)
+        return fit, num_rows_of(spec, device, fit)
+    return plan_fit(spec, device, Preferences()), 0
+
+
+def _needs_with(spec: RunSpec, kind: str, fit: Fit) -> MemoryEstimate:
+    """Returns the least memory of a node that has this fit's precision and offloading."""
+    needs = estimate_memory(spec, [kind], Preferences(precision=fit.precision), is_sharded=False)
+    # `offloading` is indexed by the number of streamed layers.
+    return needs.offloading[fit.num_streamed_layers] if fit.offloads_activations else needs
+
+
 def _capacity(kind: str, free_bytes: int) -> Capacity:
     """Returns the capacity of a node without options. A GPU's host is taken to have enough RAM."""
 
     def estimate(spec: RunSpec, traits: DeviceTraits) -> MemoryEstimate:
         return estimate_memory(spec, [kind], Preferences(), is_sharded=False, traits=traits)
 
-    best = hopeful_traits(kind)
+    best = hopeful_traits(kind)  # No device is here to probe, so the best of its kind is assumed.
     if best.shares_host_memory:
         free = FreeMemory(host_bytes=free_bytes)
     else:

@@ -66,9 +66,9 @@ def find_placement(
 ) -> ModelPlacement:
     """Returns the first of `precisions` that fits the GPU, or else the first that fits the host.
 
-    With `may_fill`, a device's last precision need leave no memory spare, like a learner's smallest
-    fit. Only a GPU falls back to 4 bits, because a CPU would take many minutes to quantize. Raises
-    NoRoom if nothing fits.
+    A placement must leave some memory spare. With `may_fill`, the last precision that is tried on a
+    device may use all of it, as a learner's smallest fit may. Only a GPU falls back to 4 bits,
+    because a CPU would take many minutes to quantize. Raises NoRoom if nothing fits.
     """
     shortages = {}
     for device in devices_to_try(wanted):
@@ -133,7 +133,8 @@ def load_model(
     is_fp16 = any(each.dtype == "F16" for each in stored_tensors(task.files.base).values())
     held: Precision = "fp16" if is_fp16 else "bf16"
     model = task.model(held, placement.device)
-    # On stacked experts, peft undoes only its own conversion, so they stay in 16 bits.
+    # A model with stacked experts computes in 16 bits. peft parametrizes those weights itself, and
+    # would not undo the parametrization of `_widen_on_use`.
     if stack_names(model):
         return model, held
     _widen_on_use(model)

@@ -1,6 +1,13 @@
 """Decides whether the owner's machine can train a run, and where it takes the check's test step.
 
 The rule is that of `p2pdiloco.models.memory.capacity`, which a node applies when it joins.
+
+If the owner has given no `data.sequence_length` and the run does not fit, the check chooses one. It
+uses one `OwnMachine` for all its builds:
+
+1. `require_fit` notes the shorter length, and raises `TooLong`. The run is built again with it.
+2. `require_most_targets` refuses that build if it has cut off more than half of the target tokens.
+3. After such a refusal or a failure, `keep_length` goes back to the draft's length for good.
 """
 
 from contextlib import suppress
@@ -92,7 +99,10 @@ class OwnMachine:
         return replace(resources.capacity_of(self.options, self.free), traits=traits)
 
     def length_max(self, spec: RunSpec, wanted: int | None = None) -> int | None:
-        """Returns `Capacity.length_max`, if possible with room for the bootstrap peer."""
+        """Returns the longest trainable length up to `wanted`, or None if none fits.
+
+        It leaves room for a separate bootstrap peer, unless no length would fit then.
+        """
         if wanted and self._chosen_length:
             wanted = min(wanted, self._chosen_length)
         alone = self.capacity(spec)
@@ -124,7 +134,7 @@ class OwnMachine:
         problem = f"{resources.shortage_text(shortage)}. {remedy}; or {ways}"
         if capacity.admits(spec):
             return [f"{resources.MAY_RUN_OUT}: {problem}"]
-        # An owner without a GPU may rely on the other members, and so may a script.
+        # An owner without a GPU may rely on the other members, and so may an unattended command.
         may_rely_on_others = self.options.device == "cpu" or node.is_unattended
         if may_rely_on_others and not node.is_required:
             return [f"only the other members will train: {problem}"]

@@ -132,7 +132,7 @@ def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> R
 
 
 def name_base_on_hub(inputs: Inputs) -> None:
-    """Names the weights that the owner has yet to download, by the hub's word on their digests."""
+    """Tells waiting members of the base's files before their download, with the hub's digests."""
     checkpoint = str(inputs.model.checkpoint)
     if not (inputs.draft.adapter and inputs.on_base) or Path(checkpoint).is_dir():
         return

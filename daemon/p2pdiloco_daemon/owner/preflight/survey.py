@@ -1,5 +1,9 @@
 """Reads a sample of a draft's data, and chooses the sequence length, targets and epochs.
 
+The targets are `adapter.targets`, the layers that get an adapter. They gain the head or the
+embedding if the data has tokens that the model has never learnt. The length is raised only if chats
+would not fit. A `Judge` collects statistics on the sample's tokens.
+
 An RL draft has no data, so its model decides its length, and whether its base is held in 4 bits.
 """
 
@@ -57,7 +61,7 @@ EXAMPLES_MADE = 200
 
 THINKING_LENGTH = 4096
 """The length for a model that thinks, which often takes a thousand tokens for an easy question. A
-longer one would leave a gaming card hardly any rows."""
+longer one would let a gaming card generate hardly any answers at once."""
 
 
 def survey(request: SurveyRequest) -> Survey:

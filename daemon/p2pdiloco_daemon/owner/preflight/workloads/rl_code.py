@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import batched, cycle, islice, product
+from typing import NamedTuple
 
 from pydantic import JsonValue
 
@@ -68,6 +69,7 @@ SCORING_S = 30.0
 PROMPTS_MEASURED = 64
 
 _ARGUMENTS: dict[str, JsonValue] = {"integer": 1, "number": 1.5, "boolean": True, "array": []}
+"""The made-up argument of each JSON type with which tools are called. Other types get "1"."""
 
 _Case = tuple[int, Completion]
 """A seed, and the answer that is given in every turn."""
@@ -118,12 +120,12 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
         with closing(OwnTask(rl, replace(code, shows_prints=True), tell=_ignore_report)) as task:
             _measure_prompts(spec, task, inputs)
             cases = list(_cases(task, inputs))
-            first = [_play(task, case)[1] for case in cases]
+            first = [_play(task, case).transcript for case in cases]
             outcomes = _score(task, cases, rl.group_size)
             for difference in _differences(spec, task, code):
                 inputs.warnings.append(shown(f"rl.code: unlike in TRL, {difference}"))
         with closing(OwnTask(rl, code, tell=_ignore_report)) as again:
-            second = [_play(again, case)[1] for case in reversed(cases)][::-1]
+            second = [_play(again, case).transcript for case in reversed(cases)][::-1]
     except EnvironmentFailed as error:
         raise UserError(f"rl.code fails in a preflight check: {error}") from error
     with suppress(OSError):
@@ -305,8 +307,14 @@ def _argument(schema: JsonValue) -> JsonValue:
     return _ARGUMENTS.get(str(schema.get("type")), "1") if isinstance(schema, dict) else "1"
 
 
-def _play(task: OwnTask, case: _Case) -> tuple[Finished, list[object]]:
-    """Plays one episode. Returns it, and its prompt with every outcome."""
+class _Played(NamedTuple):
+    episode: Finished
+    transcript: list[object]
+    """The prompt, followed by the outcome of each turn."""
+
+
+def _play(task: OwnTask, case: _Case) -> _Played:
+    """Plays one episode, which is cut off after `TEST_TURNS`. Raises UserError if it fails."""
     seed, completion = case
     dialogue = task.begin(seed)
     played: list[object] = [dialogue.prompt]
@@ -315,7 +323,7 @@ def _play(task: OwnTask, case: _Case) -> tuple[Finished, list[object]]:
         played.append(dialogue.truncate() if is_over else dialogue.step(completion))
     if isinstance(played[-1], Failed):
         raise _failure([completion], dialogue.prompt, played[-1])
-    return Finished(dialogue, completion.tokens), played
+    return _Played(Finished(dialogue, completion.tokens), played)
 
 
 def _score(task: OwnTask, cases: Sequence[_Case], group_size: int) -> list[Ended | Failed]:
@@ -325,7 +333,9 @@ def _score(task: OwnTask, cases: Sequence[_Case], group_size: int) -> list[Ended
     for seed in dict.fromkeys(seed for seed, _ in cases):
         of_seed = [answer for each, answer in cases if each == seed]
         for answers in batched(of_seed, group_size, strict=False):
-            group = [_play(task, (seed, each))[0] for each in islice(cycle(answers), group_size)]
+            group = [
+                _play(task, (seed, each)).episode for each in islice(cycle(answers), group_size)
+            ]
             outcomes += task.score(group)
             for outcome in outcomes[-group_size:]:
                 if isinstance(outcome, Failed) and outcome is not NO_REWARD:
