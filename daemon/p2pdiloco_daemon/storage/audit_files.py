@@ -39,7 +39,7 @@ class AuditFiles:
 
     def __init__(self, folder: Path, in_memory: bool = False) -> None:
         self._in_memory = in_memory
-        self._held: dict[str, Buffer] = {}
+        self._payloads_in_memory: dict[str, Buffer] = {}
         self._recent = folder / "recent"
         self._proofs = folder / "proofs"
         self._batches: list[_Batch] = []
@@ -62,7 +62,7 @@ class AuditFiles:
             self._make_room(fragment, version, sum(sizes.values()))
             self._batches.append(_Batch(fragment, version, sizes))
             if self._in_memory:
-                self._held.update(payloads)
+                self._payloads_in_memory.update(payloads)
                 return
             self._recent.mkdir(parents=True, exist_ok=True)
             for digest, payload in payloads.items():
@@ -87,8 +87,8 @@ class AuditFiles:
 
         A proof's file may be old, so it is verified before it is first served.
         """
-        if digest in self._held:
-            return self._held[digest]
+        if digest in self._payloads_in_memory:
+            return self._payloads_in_memory[digest]
         recent = self._recent / digest
         if recent.is_file():
             return recent
@@ -106,13 +106,14 @@ class AuditFiles:
     def _make_room(self, fragment: int, version: int, num_bytes: int) -> None:
         """Drops old batches, so that a new one of `num_bytes` stays within both limits."""
         own = [b for b in self._batches if b.fragment == fragment]
-        young = [b for b in own if b.version > version - REVERT_DEPTH][1 - BATCHES_MAX :]
+        revertible = [b for b in own if b.version > version - REVERT_DEPTH]
+        young = revertible[-(BATCHES_MAX - 1) :]  # One place is left for the new batch.
         kept = [b for b in self._batches if b.fragment != fragment or b in young]
         num_bytes += sum(sum(batch.sizes.values()) for batch in kept)
         while kept and num_bytes > RECENT_BYTES_MAX:
             num_bytes -= sum(kept.pop(0).sizes.values())
         for digest in _digests(self._batches) - _digests(kept):
-            if self._held.pop(digest, None) is None:
+            if self._payloads_in_memory.pop(digest, None) is None:
                 (self._recent / digest).unlink(missing_ok=True)
         self._batches = kept
 

@@ -106,8 +106,10 @@ def with_newest(
     if before is None:
         return Averaged(Average.of(position), anchor)
     average, share = before.average.followed_by(position)
-    if share in (0, 1):
-        return Averaged(average, anchor if share else before.values)
+    if share == 0:
+        return Averaged(average, before.values)
+    if share == 1:
+        return Averaged(average, anchor)
     pairs = zip(pieces(before.values), pieces(anchor), strict=True)
     mixed = (old + np.float32(share) * (new - old) for old, new in pairs)
     return Averaged(average, scratch.collect(mixed, anchor.size))

@@ -1,5 +1,11 @@
 """Error feedback for sparse payloads, which keeps the progress that no merge has taken yet.
 
+    candidate = outer gradient + decayed error buffer
+    sent      = the candidate's largest values, which are our contribution (an "offer")
+    remainder = candidate - those values of `sent` that the merge has kept
+
+Large vectors are handled in pieces, and may be "paged", which means backed by a scratch file.
+
 Preparing a contribution never changes a buffer. The remainder of what we have offered replaces the
 buffer only when a merge record names that offer. Whenever it is unclear what was merged, the buffer
 restarts from zero. That loses a little, whereas a wrong guess would apply something twice. For the
@@ -88,7 +94,9 @@ class ErrorBuffer:
     lookahead: float = 0.0
     """The share of the error that the learner is given with the state."""
     _offers: dict[OfferName, SparseGradient] = field(default_factory=dict)
+    """The newest offers, oldest first."""
     _named: set[OfferName] = field(default_factory=set)
+    """The names of all offers so far, including those that were dropped."""
 
     def offer(self, round_id: RoundId, tokens: int, gradient: SparseGradient) -> None:
         """Remembers a contribution. Call it before any peer can pull that contribution."""
@@ -113,8 +121,8 @@ class ErrorBuffer:
             return ErrorBuffer(self.error, self.lookahead)
         offer = self._offers.pop((round_id, tokens), None)  # The remainder will overwrite it.
         if offer is None or not (offer.sent.is_sparse or merge.is_sparse):
-            # Between dense payloads the error is mere rounding, which would make a zero step look
-            # real.
+            # If both payloads are dense, the error is mere rounding. Keeping it would give a
+            # learner that has not moved a contribution that is not zero.
             return ErrorBuffer(None, lookahead)
         return ErrorBuffer(Remainder(offer, merge), lookahead)
 

@@ -159,7 +159,7 @@ def _of_train(peer: LocalPeer, run: LocalRun) -> Export | None:
                 peer=peer.directory,
                 run_id=run.id,
                 run_name=run.local_name,
-                num_merges=note["merges"][1],
+                num_merges=note["merges"][1],  # The first of the pair numbers the last rollback.
                 place=os.path.realpath(note["path"]),
                 stamps=stamps,
             )

@@ -3,7 +3,9 @@
 The fallback is a second store, in DIR/fragments/fallback. Its files are hard links to those of the
 log, so keeping it costs no write. A state that the log has not reached yet stays in memory. The
 folder is created and removed by a rename, and a `Store` that finds it at its start restores the log
-from it. All calls block.
+from it.
+
+A `FragmentCheckpoint` is a fragment's state with the records that lead to it. All calls block.
 """
 
 import shutil
@@ -56,7 +58,7 @@ class Fallback:
         return Store(directory, self._num_fragments, is_locked=True, has_scratch_files=False)
 
     def _pin(self, held: FragmentCheckpoint, kept: Store) -> bool:
-        """Links a fragment's log into `kept`, and returns whether that log reaches the held state.
+        """Links a fragment's log into `kept`, and returns whether it reaches the state in `held`.
 
         If no snapshot could be linked, the state is written instead.
         """

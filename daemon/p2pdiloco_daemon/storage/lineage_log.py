@@ -9,8 +9,9 @@ A merge that is over the `write_budget` stays in memory, with all later merges a
 the budget allows a snapshot of the newest state. The log on disk is therefore always valid, but may
 end before the newest state.
 
-Old versions stay while a peer is downloading them (`Leases`). The running average of recent
-states, which is kept for the export, shares the log's budget. All calls of the log block.
+A node that serves its log to a joining peer is a "donor". Old versions stay while a peer is
+downloading them (`Leases`). The running average of recent states, which is kept for the export,
+shares the log's budget. All calls of the log block.
 """
 
 import asyncio
@@ -167,7 +168,8 @@ class LineageLog:
     ) -> None:
         """Starts the log at a loaded snapshot, once its lineage outweighs the one on disk.
 
-        The arguments are those of `NodeStorage.load`.
+        `vouching` are the records that lead to the snapshot, and `following` are those to apply
+        next. `before` is the weight of the old lineage, or None if that need not be outweighed.
         """
         p = state.fragment
         records = {record.version: record for record in vouching}
@@ -260,21 +262,21 @@ class LineageLog:
         own_record = earlier.pop(state.version, None)
         wanted = {record.version: record.pack() for record in following}
         missed = self._missed[state.fragment]
-        held = self._deferred[state.fragment]
+        deferred = self._deferred[state.fragment]
         known = earlier | wanted
-        held.merges = {
+        deferred.merges = {
             version: (record, payload)
-            for version, (record, payload) in held.merges.items()
+            for version, (record, payload) in deferred.merges.items()
             if known.get(version) == record.pack()
         }
-        held.snapshots = {
+        deferred.snapshots = {
             version: (snapshot, packed)
-            for version, (snapshot, packed) in held.snapshots.items()
+            for version, (snapshot, packed) in deferred.snapshots.items()
             # The default equals no snapshot's record, not even a missing one, which is None.
             if earlier.get(version, b"") == packed
         }
-        held.newest = None
-        held.shared_version = 0
+        deferred.newest = None
+        deferred.shared_version = 0
         self._store.restart_log(
             state, own_record, earlier, wanted, missed, keeps_past=self._depth > 0
         )
@@ -288,8 +290,8 @@ class LineageLog:
         """Saves a snapshot of `state`, if one is due and the budget allows it.
 
         Over the budget, a snapshot at a version that all donors share is kept in memory instead.
-        For `leased`, see `Store.save_snapshot`. `period` is the `snapshot_period` of a sparse
-        merge, and None for a dense one.
+        `leased` are the versions that peers are downloading, which are not pruned. `period` is the
+        `snapshot_period` of a sparse merge, and None for a dense one.
         """
         p = state.fragment
         version = state.version
@@ -389,13 +391,16 @@ class LineageLog:
     def has_gap(self, state: FragmentState) -> bool:
         """Returns whether the log lacks a way to this state, as it does after a failed write."""
         p = state.fragment
-        held = self._deferred[state.fragment]
-        return not (p in self._switches or held.newest or self._store.leads_to(p, state.version))
+        is_only_deferred = p in self._switches or self._deferred[p].newest
+        return not (is_only_deferred or self._store.leads_to(p, state.version))
 
     def held_merge(self, fragment: int, version: int, digest: str) -> Buffer | None:
         """Returns the payload of a merge that waits in memory, or None."""
         held = self._deferred[fragment].merges.get(version)
-        return held[1] if held and held[0].payload_digest == digest else None
+        if held is None:
+            return None
+        record, payload = held
+        return payload if record.payload_digest == digest else None
 
     def held_state(self, fragment: int, version: int, digest: str) -> FragmentState | None:
         """Returns a snapshot that waits in memory, or None.

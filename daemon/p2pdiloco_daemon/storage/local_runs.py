@@ -199,7 +199,7 @@ class LocalRun:
 
     @cached_property
     def local_name(self) -> str:
-        """The run's name, or at its owner's, the name that was kept from the members."""
+        """The run's name, or on the owner's machine the private one behind `OWN_DATA_NAME`."""
         file = self.spec_file if self.name == OWN_DATA_NAME else None
         return name_from(file) if file else self.name
 
@@ -373,7 +373,11 @@ def _is_other(run: LocalRun, own: LocalRun) -> bool:
 
 
 def _in_likely_run(peer: LocalPeer, newest_first: Sequence[LocalPeer]) -> LocalPeer:
-    """Counts a node that has no spec yet to its membership's run that was started last here."""
+    """Returns the peer with the id of the run that it most likely belongs to.
+
+    A node without a spec has no name, and knows only its membership. It gets the id of that
+    membership's run that was started last here. Any other peer keeps its own id.
+    """
     known = (each for each in (peer, *newest_first) if each.name)
     like = next((each for each in known if each.membership_id == peer.membership_id), peer)
     return replace(peer, run_id=like.run_id)
@@ -387,7 +391,7 @@ def _candidates(wanted: str | None, need: Need, purpose: Purpose) -> list[LocalR
     """
 
     def counts(peer: LocalPeer) -> bool:
-        if peer.spec_name == SPEC_FILE:
+        if not (peer.is_removed or peer.is_partly_removed):
             return peer.meets(need)
         return peer.is_node and peer.meets(need) and (purpose is Purpose.START or peer.is_running)
 
@@ -464,6 +468,7 @@ def _spec_file_of(bootstrap_peer: Path) -> Path:
     owner = json.loads((bootstrap_peer / OWNER_FILE).read_bytes())
     key = Path(owner["key_path"])
     with suppress(OSError, ValueError, LookupError, TypeError):
+        # The first of the saved arguments is the spec file, whose suffix need not be .toml.
         started = Path(json.loads((bootstrap_peer / OPTIONS_FILE).read_bytes())[0])
         if started.with_suffix(".key") == key:
             return started

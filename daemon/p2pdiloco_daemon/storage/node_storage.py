@@ -140,8 +140,8 @@ class NodeStorage:
         self._errors = [ErrorBuffer() for _ in range(num)]
         self._payloads = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         self._published = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
-        """Our newest contributions, for auditors. If we merged them ourselves, no other node has to
-        serve them. A synchronizer that fails to is flagged, even if only its disk is to blame."""
+        """Our newest contributions, for auditors. They stay in memory because only we may have one
+        that we merged ourselves, and a synchronizer that cannot serve an input is flagged."""
         self._leases = Leases(replica)
         self._newest_write: Future[None] | None = None
 
@@ -265,7 +265,7 @@ class NodeStorage:
         The result becomes the current state only if its digest is the record's, so the caller must
         compare the two as well.
         """
-        merge = self.replica.open(record.fragment, payload)  # It keeps what `follow` decodes.
+        merge = self.replica.open(record.fragment, payload)  # `follow` shares its decoding.
         state = await self.compute(self.replica.follow, record, payload)
         if state.digest == record.state_digest:
             self.hold(state, record, merge)

@@ -56,7 +56,11 @@ def note_page(directory: Path, port: int, pid: int | None = None, token: str = "
     """
     path = directory / PAGE_FILE
     earlier = _read_note(path)
-    token = token or (earlier[1].token if earlier else secrets.token_hex(TOKEN_BYTES))
+    if not token and earlier:
+        _pid, earlier_page = earlier
+        token = earlier_page.token
+    elif not token:
+        token = secrets.token_hex(TOKEN_BYTES)
     note = json.dumps(
         {"pid": pid or os.getpid(), "port": port, "token": token, "version": _VERSION}
     )

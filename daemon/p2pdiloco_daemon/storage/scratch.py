@@ -124,7 +124,8 @@ class _Mapping(mmap.mmap, PagedBuffer):
 
     def release(self, start: int, stop: int) -> None:
         """Moves the blocks that lie wholly between these offsets from memory to the file."""
-        for offset in range(start + -start % _BLOCK_BYTES, stop, _BLOCK_BYTES):
+        first_offset = start + -start % _BLOCK_BYTES  # This rounds up to the next block.
+        for offset in range(first_offset, stop, _BLOCK_BYTES):
             block = memoryview(self)[offset : offset + _BLOCK_BYTES]
             if offset + len(block) <= stop and self.file.keep(offset, block):
                 self.madvise(mmap.MADV_DONTNEED, offset, len(block))

@@ -139,7 +139,7 @@ class Store:
             pairs = zip(self._fallbacks, self.folders, strict=True)
             self.folders = [kept if kept.exists() else folder for kept, folder in pairs]
             return
-        # The one further snapshot is that of a robust run.
+        # This is the most snapshots of a fragment. A robust run keeps one more than others.
         kept = SNAPSHOTS_KEPT + 1 + LEASED_MAX
         self._verified: list[deque[str]] = [deque(maxlen=kept) for _ in range(num_fragments)]
         """The digests of the states that were verified most recently."""
@@ -248,7 +248,7 @@ class Store:
         """Hard-links the snapshots and merges of these records into `other`, if that is
         supported."""
         p = fragment
-        wanted = {0: b"", **records}
+        wanted = {0: b"", **records}  # The file of version 0 holds an empty record.
         paths = [
             self._path(p, version, kind)
             for kind in ("snapshot", "merge")
@@ -305,16 +305,17 @@ class Store:
     def wants_snapshot(self, fragment: int, version: int, every: int | None = None) -> bool:
         """Returns whether a snapshot is due at this version.
 
-        One is due at each multiple of `every`, so that all donors have the same versions. One is
+        One is due at each multiple of `every`, so that all nodes offer the same versions. One is
         also due if the newest snapshot is that many versions old, or if a merge after it is
         missing. `every` is `SNAPSHOT_PERIOD` by default.
         """
         every = every or SNAPSHOT_PERIOD
-        newest = self._versions(fragment, "snapshot")[-1:]
-        if not newest or version % every == 0:
+        snapshots = self._versions(fragment, "snapshot")
+        if not snapshots or version % every == 0:
             return True
-        since = version - newest[0]
-        merges = [v for v in self._versions(fragment, "merge") if newest[0] < v <= version]
+        newest = snapshots[-1]
+        since = version - newest
+        merges = [v for v in self._versions(fragment, "merge") if newest < v <= version]
         return since >= every or len(merges) < since
 
     def load(self, fragment: int) -> StoredFragment | None:

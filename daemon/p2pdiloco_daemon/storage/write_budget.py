@@ -2,10 +2,9 @@
 
 Each kind of file has a share of the budget. A write that is over budget is deferred or skipped.
 
-An owner who trains also writes the best model and the kept states from the budget, so her log lags
-a quarter longer. The budget does not cover a node's own download, a change of lineage, or what it
-keeps for a joiner. Nor does it cover what the node writes when it stops, pauses or finishes, or
-when `export` or `rollback` asks for it.
+The budget does not cover a node's own download, a change of lineage, or what it keeps for a joining
+peer. Nor does it cover what the node writes when it stops, pauses or finishes, or when `export` or
+`rollback` asks for it.
 """
 
 from collections.abc import Callable
@@ -20,7 +19,8 @@ LINEAGE_SHARE = 0.6
 CHECKPOINT_SHARE = 0.25
 """The share for a learner's inner checkpoint, and for the owner's best model and kept states.
 
-An owner who trains has both, so all her shares are scaled down to fit the budget."""
+An owner who trains has both, so all shares of that node are scaled down to fit the budget. Its log
+then waits a quarter longer for each write."""
 LEDGER_SHARE = 0.1
 """The share for the JSON files. The remaining 5 % are for logs, curves and the count of traffic."""
 
@@ -42,6 +42,9 @@ def seconds_to_earn(num_bytes: int, share: float, limit: int | None = None) -> f
 
 class TokenBucket:
     """Limits the rate of the writes that belong to one share of the budget.
+
+    It counts in seconds: each second earns one, and a write costs its `seconds_to_earn`. The
+    balance is therefore the time since `_empty_at`, up to the bucket's capacity.
 
     The bucket starts full, less two of its largest writes, which stand for what a node writes at
     its start. Only one thread may call `spend`. `limit` returns the budget, which may change.
