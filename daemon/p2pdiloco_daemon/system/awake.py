@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 
 class Told(Protocol):
-    """Remembers what the user has been told, across the process changes of a pause."""
+    """Remembers that the user has been told of a failure, although a pause replaces the process."""
 
     is_told_of_sleep: bool
 

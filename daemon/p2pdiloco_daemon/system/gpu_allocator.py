@@ -21,8 +21,9 @@ def expand_segments(device: str) -> str | None:
     """Turns on expandable segments, before a model is loaded. Returns a warning if they fail.
 
     An allocator that the user has configured stays as it is. So does one under WSL or on an
-    integrated GPU, whose drivers are reported to fail with them, and not always at once. WSL
-    gets no rounding of sizes in their place: on the null GPU, the default costs under 0.1 GB.
+    integrated GPU, whose drivers are reported to fail with such segments, and not always at once.
+    Rounding the sizes of allocations is not worthwhile there either: on the tests' simulated GPU,
+    the default settings waste under 0.1 GB.
     """
     is_nvidia = device.startswith("cuda") and torch.version.cuda
     is_configured = any(os.environ.get(name) for name in _USER_VARIABLES)

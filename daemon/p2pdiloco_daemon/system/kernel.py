@@ -13,8 +13,8 @@ NICENESS = 10
 """At this niceness, a child gets a tenth of a core that another program wants all of."""
 
 _AUTOGROUP = Path("/proc/self/autogroup")
-"""The niceness of this process's session. Where Linux schedules by session, only this value counts,
-because each child has a session of its own."""
+"""The file with the niceness of this process's session. Where Linux schedules by session, only that
+value counts, because each child has a session of its own."""
 
 _PR_SET_CHILD_SUBREAPER = 36
 """The option of `prctl`, from <linux/prctl.h>."""

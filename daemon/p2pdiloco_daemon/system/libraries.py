@@ -29,7 +29,8 @@ _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _LARGE_BYTES = 1 << 20
 _WORKING_BYTES = 8 << 20
-"""The most that the arithmetic on one piece of a vector allocates."""
+"""The most that the arithmetic on a fragment's vector allocates for one piece. It works through
+such a vector in pieces."""
 
 _CPU_KERNELS_MAX = 64
 """The most kernels that each cache keeps. A transformer's forward and backward pass multiplies

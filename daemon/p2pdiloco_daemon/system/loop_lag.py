@@ -1,7 +1,8 @@
 """Measures the event loop's lag, which is how late a timer fires, and detects a suspend.
 
 If the loop is very late although the process has used no CPU time, the loop was not blocked. The
-machine has slept, or somebody has stopped the process.
+machine has slept, or somebody has stopped the process. If the loop stays blocked, a `Watchdog`
+thread logs the stacks.
 """
 
 import asyncio
@@ -44,7 +45,8 @@ def time_with_sleep() -> float:
 class LagMonitor:
     """Measures the lag while `run` is running.
 
-    After a suspend, `on_sleep` is called with the seconds that the node was asleep.
+    After a suspend, `on_sleep` is called with the seconds that the node was asleep. `clock` must
+    advance during a suspend, unlike the loop's own, and `busy` reads this process's CPU time.
     """
 
     def __init__(
@@ -69,14 +71,14 @@ class LagMonitor:
                 due = loop.time() + TICK_S
                 began = self._clock()
                 wall_began = self._wall_clock()
-                busy = self._busy()
+                busy_began = self._busy()
                 await asyncio.sleep(TICK_S)
                 late_s = loop.time() - due
                 away_s = self._clock() - began - TICK_S
                 wall_s = self._wall_clock() - wall_began
                 if wall_s >= WALL_JUMP_S:
                     away_s = max(away_s, wall_s - TICK_S)
-                if away_s >= SLEEP_S and self._busy() - busy < SLEEP_BUSY_MAX * away_s:
+                if away_s >= SLEEP_S and self._busy() - busy_began < SLEEP_BUSY_MAX * away_s:
                     self._on_sleep(away_s)
                     continue
                 self._late_s.append(max(0.0, late_s))

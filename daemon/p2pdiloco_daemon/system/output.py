@@ -3,11 +3,16 @@
 A write only adds to a queue, and a thread passes the queue on, so the writer never blocks, even
 after Ctrl-S.
 
-Streams that lead to the same place share a queue, which keeps their order. What is still queued
-survives an exec and an exit.
+Streams that lead to the same place share a queue, which keeps their order. What a stopped queue has
+not written is its *backlog*. The queues follow the life of the process:
 
-Nothing here has any effect before `queue_output` is called, or in a forked child. What native code
-writes to descriptors 1 and 2 is not queued.
+    start     `queue_output` makes the queues. Until then, all output is written directly.
+    fork      The threads stop, and start again in the parent. The child writes directly.
+    children  `queuing_children` queues the output of children that inherit descriptors 1 and 2.
+    exec      `passing_output_on` hands the backlogs to the new program's `queue_output`.
+    exit      `finish_output` leaves each backlog to a `cat` process.
+
+Outside `queuing_children`, what native code writes to descriptors 1 and 2 is not queued.
 """
 
 import atexit
@@ -71,6 +76,7 @@ class OutputQueue:
         self._batch_lines = 0
         """The number of lines in the batch, plus those that its note reports as dropped."""
         self._empty_at = 0.0
+        """When the queue was last empty."""
         self._is_stopped = True
         self._thread: threading.Thread | None = None
 
@@ -123,7 +129,8 @@ class OutputQueue:
     def unwritten(self) -> bytes:
         """Returns what a stopped queue still holds."""
         with self._changed:
-            return self._batch + (b"".join([self._note(), *self._lines]) if self._lines else b"")
+            queued = b"".join([self._note_on_drops(), *self._lines]) if self._lines else b""
+            return self._batch + queued
 
     def write_some(self, data: bytes) -> int:
         """Writes to the destination, in the queue's thread. Returns the number of bytes written."""
@@ -137,7 +144,7 @@ class OutputQueue:
         self._num_bytes -= len(line)
         return line
 
-    def _note(self) -> bytes:
+    def _note_on_drops(self) -> bytes:
         """Returns the line that reports dropped lines, or nothing if none were dropped."""
         if not self._num_dropped:
             return b""
@@ -175,7 +182,7 @@ class OutputQueue:
                 lines = self._pop()
                 while self._lines and len(lines) + len(self._lines[0]) <= select.PIPE_BUF:
                     lines += self._pop()
-                self._batch = self._note() + lines
+                self._batch = self._note_on_drops() + lines
                 self._batch_lines = self._num_dropped + lines.count(b"\n")
                 self._num_dropped = 0
             return True
@@ -216,7 +223,7 @@ def write_output(fd: int, data: bytes) -> None:
 
 
 def is_output_behind() -> bool:
-    """Returns whether stderr is held or slow. Redraws would then push lines out of its queue."""
+    """Returns whether stderr is stalled or slow, so that redraws would overflow its queue."""
     queue = _queues.get(2)
     return bool(queue and queue.is_behind)
 
@@ -233,12 +240,12 @@ def require_output() -> None:
 def finish_output() -> None:
     """Ends the queues. It runs at exit, and must also be called before `os._exit`.
 
-    If a held destination has not taken everything, a `cat` process stays behind with the rest,
+    If a stalled destination has not taken everything, a `cat` process stays behind with the rest,
     until the destination reads it or is closed.
     """
-    for fd, backlog in _backlogs():
+    for fd, backlog in _stop_and_take_backlogs():
         with suppress(OSError), _file_of(backlog) as file, open(os.devnull, "wb") as nothing:
-            for each in _descriptors()[_queues[fd]]:
+            for each in _fds_by_queue()[_queues[fd]]:
                 # Otherwise the interpreter's last output would block.
                 os.dup2(nothing.fileno(), each)
             # These become the stdin, stdout and stderr of `cat`.
@@ -252,9 +259,9 @@ def finish_output() -> None:
 def passing_output_on() -> Iterator[None]:
     """Lets an exec within the block pass the backlog on to the new image's `queue_output`."""
     with ExitStack() as stack:
-        # `_backlogs` stops the queues. They start again if the block ends, as when the exec fails.
+        # The queues start again if the block ends, as when the exec fails.
         stack.callback(_start)
-        for fd, backlog in _backlogs():
+        for fd, backlog in _stop_and_take_backlogs():
             with suppress(OSError):
                 file = stack.enter_context(_file_of(backlog))
                 os.set_inheritable(file.fileno(), True)
@@ -271,7 +278,7 @@ def queuing_children() -> Iterator[None]:
     if this process does.
     """
     with ExitStack() as stack:
-        for queue, fds in _descriptors().items():
+        for queue, fds in _fds_by_queue().items():
             reading, writing = _channel_like(queue.fd)
             copier = threading.Thread(target=_copy, args=(reading, queue), daemon=True)
             copier.start()
@@ -324,7 +331,7 @@ def _warn(error: OSError) -> None:
     write_output(2, f"warning: stdout cannot be written: {error.strerror}\n".encode())
 
 
-def _descriptors() -> dict[OutputQueue, list[int]]:
+def _fds_by_queue() -> dict[OutputQueue, list[int]]:
     """Returns each queue once, stdout's first, with the descriptors that lead to it."""
     fds = sorted(_queues)
     return {_queues[fd]: [each for each in fds if _queues[each] is _queues[fd]] for fd in fds}
@@ -336,10 +343,11 @@ def _flush() -> None:
         sys.stderr.flush()
 
 
-def _backlogs() -> Iterator[tuple[int, bytes]]:
-    """Stops the queues, and yields what each could not write in time."""
+def _stop_and_take_backlogs() -> Iterator[tuple[int, bytes]]:
+    """Drains and stops one queue after the other, and yields the descriptor and backlog of each
+    that has one. The caller must exhaust the iterator, or a queue keeps running."""
     _flush()
-    for queue, fds in _descriptors().items():
+    for queue, fds in _fds_by_queue().items():
         with suppress(KeyboardInterrupt):
             queue.drain(DRAIN_S)
         queue.stop()
@@ -382,21 +390,21 @@ def _copy(reading: int, queue: OutputQueue) -> None:
 
 def _start() -> None:
     """Starts the queues' threads. If one cannot be started, output is no longer queued."""
-    if not all(queue.start() for queue in _descriptors()):
-        backlogs = list(_backlogs())
+    if not all(queue.start() for queue in _fds_by_queue()):
+        backlogs = list(_stop_and_take_backlogs())
         _forget()
         for fd, backlog in backlogs:
             write_output(fd, backlog)
 
 
 def _stop() -> None:
-    for queue in _descriptors():
+    for queue in _fds_by_queue():
         queue.stop()
 
 
 def _forget() -> None:
     """Drops the queues without writing them, so that later output is written directly."""
-    for queue in _descriptors():
+    for queue in _fds_by_queue():
         os.close(queue.fd)
     _queues.clear()
 

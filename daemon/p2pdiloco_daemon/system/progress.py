@@ -80,7 +80,7 @@ class Count(NamedTuple):
     total: int | None = None
     part: int = 0
     num_parts: int = 1
-    """Work may have several parts of `total` units each, of which `done` counts only `part`."""
+    """Work may have several parts of `total` units each. `done` counts within `part`."""
 
 
 class Meter:
@@ -94,7 +94,7 @@ class Meter:
         self.total: int | None = None
         self._now = now
         self._began_at = now()
-        self._moved_at = now()
+        self._changed_at = now()
         self._samples: deque[tuple[float, int]] = deque(maxlen=SPEED_SAMPLES)
 
     def update(self, done: int, total: int | None) -> None:
@@ -103,7 +103,7 @@ class Meter:
         if done < self.done:
             self._samples.clear()
         if done != self.done:
-            self._moved_at = self._now()
+            self._changed_at = self._now()
         self.done = done
         self.total = total
         if not self._samples or self._now() >= self._samples[-1][0] + 1:
@@ -125,7 +125,7 @@ class Meter:
         elapsed_s = self._now() - self._samples[0][0]
         if elapsed_s < 1:
             return None
-        if self._still_s >= STALLED_S:
+        if self._unchanged_s >= STALLED_S:
             return 0.0
         return (self.done - self._samples[0][1]) / elapsed_s
 
@@ -135,8 +135,8 @@ class Meter:
         return time_left_s(self.done, self.total, self.per_s)
 
     @property
-    def _still_s(self) -> float:
-        return self._now() - self._moved_at
+    def _unchanged_s(self) -> float:
+        return self._now() - self._changed_at
 
     def __str__(self) -> str:
         """Formats it like "42 % of 269.1 MB, 601.2 kB/s, 4 min left"."""
@@ -149,15 +149,16 @@ class Meter:
         left_s = self.left_s
         if left_s:
             parts.append(f"{rough_duration(left_s)} left")
-        if self._still_s >= STALLED_S and self.percent != 100:
-            parts.append(f"no progress for {rough_duration(self._still_s)}")
+        if self._unchanged_s >= STALLED_S and self.percent != 100:
+            parts.append(f"no progress for {rough_duration(self._unchanged_s)}")
         return ", ".join(parts)
 
 
 class CountMeter(Meter):
-    """The progress of work whose units may each take minutes, so that a still count is no stall.
+    """The progress of work whose units may each take minutes, so that it never counts as stalled.
 
-    Its words include the time so far, which moves while the count does not.
+    Its text includes the time so far, which moves while the count does not. The first count is only
+    a baseline, and the speed comes from the units that were completed after it.
     """
 
     def __init__(
@@ -171,10 +172,10 @@ class CountMeter(Meter):
 
     def update(self, done: int, total: int | None) -> None:
         if self._has_baseline and done > self.done:
-            self._timed_s += self._still_s
+            self._timed_s += self._unchanged_s
             self._num_timed += done - self.done
         if done != self.done or not self._has_baseline:
-            self._moved_at = self._now()
+            self._changed_at = self._now()
         self._has_baseline = True
         self.done = done
         self.total = total
@@ -349,7 +350,7 @@ class _Display(bars.Progress):
 
 @cache
 def _display() -> _Display:
-    """Returns the process's one display, which skips its redraws while stderr is held or slow."""
+    """Returns the process's one display, which skips its redraws while stderr is behind."""
     display = _Display(
         bars.TextColumn("{task.description}", markup=False),
         bars.BarColumn(bar_width=BAR_COLUMNS),

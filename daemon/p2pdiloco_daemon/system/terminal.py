@@ -4,8 +4,10 @@ By default they print only warnings, and what a person needs in order to act. Wi
 under a supervisor, and in every other command, everything is printed. The log file gets everything
 but what may quote the data.
 
-With `--json`, stdout has only events, one JSON object per line, and all other output goes to
-stderr. docs/reference/events.md lists the events.
+Two unrelated kinds of event occur here. The user's `--json` asks for those of
+docs/reference/events.md. Stdout then has only these, one JSON object per line, and all other output
+goes to stderr; see `printing_events`. A supervisor's `--events` asks for those of
+`processes/command.py`, whose `sends_events` therefore means that a supervisor reads our output.
 """
 
 import json
@@ -68,8 +70,12 @@ def say(text: str, *, brief: str | None = None, file: TextIO | None = None) -> N
 
 
 def as_printed(message: str) -> str:
-    """Returns a message as stdout and stderr get it. A supervisor that reads them logs them."""
-    return redacted(message) if sends_events() else unmarked(message)
+    """Prepares a message for stdout or stderr.
+
+    A supervisor logs what it reads, so it does not get the parts that may quote the data.
+    """
+    is_read_by_supervisor = sends_events()
+    return redacted(message) if is_read_by_supervisor else unmarked(message)
 
 
 def warn(text: str) -> None:
@@ -95,7 +101,10 @@ def styled(text: str, style: str) -> str:
 
 @contextmanager
 def printing_events(is_wanted: bool) -> Iterator[None]:
-    """Keeps stdout for the events during the block. An error after it is still an event."""
+    """Turns on the events of `--json`, if wanted, and redirects `print` to stderr in the block.
+
+    The events stay on after the block, so that an error which ends the command is printed as one.
+    """
     global _is_printing_events
     _is_printing_events = is_wanted
     with redirect_stdout(sys.stderr) if is_wanted else nullcontext():
@@ -107,6 +116,6 @@ def is_printing_events() -> bool:
 
 
 def print_event(event: EventName, **fields: object) -> None:
-    """Prints the event if the command was asked for events. It never blocks a daemon."""
+    """Prints the event if the command has `--json`. It never blocks a daemon."""
     if _is_printing_events:
         write_output(1, json.dumps({"event": event, **fields}).encode() + b"\n")

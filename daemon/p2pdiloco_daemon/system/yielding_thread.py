@@ -17,7 +17,11 @@ PAUSE_S = 0.01
 
 
 class YieldingThread(ThreadPoolExecutor):
-    """Runs jobs in order. They pause at their yield points while `should_yield` and time allows."""
+    """Runs jobs in order.
+
+    A job pauses at each call of `yield_point` in its work, while `should_yield` returns True.
+    The *allowance* limits these pauses to what the rounds can afford.
+    """
 
     def __init__(
         self,
@@ -41,7 +45,7 @@ class YieldingThread(ThreadPoolExecutor):
         return self._log.total_s
 
     def allow(self, allowance: PauseAllowance | None, now: float) -> None:
-        """Replaces the allowance. `now` is the time on its clock, which need not be ours."""
+        """Replaces the allowance, and converts its times from the clock that now reads `now`."""
         offset_s = self._clock() - now
         if allowance:
             allowance = replace(

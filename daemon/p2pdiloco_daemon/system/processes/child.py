@@ -67,7 +67,7 @@ class Connection[C: DataclassInstance]:
     writer: asyncio.StreamWriter
     is_ready: bool = False
     installing: set[int] = field(default_factory=set)
-    """The fragments whose `incoming` vector in shared memory the process has yet to read."""
+    """The fragments that the daemon has put into shared memory, and a learner has yet to read."""
 
     @property
     def num_unsent(self) -> int:
@@ -89,6 +89,7 @@ class Child[C: DataclassInstance](Connection[C]):
     stderr: asyncio.StreamReader | None = None
     """None if the process writes to our own stderr."""
     was_killed_here: bool = False
+    """Whether the daemon has killed the process, because it closed its socket but did not exit."""
     stderr_tail: OutputTail = field(init=False)
     _dump: bytes | None = None
     """What the process has written to stderr since it was asked for its stacks."""
@@ -142,8 +143,8 @@ class Child[C: DataclassInstance](Connection[C]):
     def _may_lack_memory(self, code: int | None, last_lines: Sequence[str]) -> bool:
         """Returns whether the process may have ended for lack of memory.
 
-        The exit code decides. stderr is read only for native code that ends the process itself, and
-        so leaves no code of ours.
+        The exit code usually decides. Native code that ends the process itself does not exit with
+        `OUT_OF_MEMORY_CODE`, so its message is looked for on stderr.
         """
         if code == -signal.SIGKILL:
             return not self.was_killed_here

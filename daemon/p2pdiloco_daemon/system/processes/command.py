@@ -2,7 +2,10 @@
 
 A supervised command shuts down cleanly when the pipe of `--supervisor-fd` closes, which happens
 however the supervisor ends. With `--events`, the command mixes what the supervisor must know into
-its output, as a JSON text sequence (RFC 7464).
+its output, as a JSON text sequence (RFC 7464). The command calls `send_event`, and the supervisor's
+`CommandOutput` separates those events from the lines.
+
+An invite is a secret, so this module also keeps it off the command line and the process list.
 
 Importing this module imports no third-party library, because `service.supervisor` uses it.
 """

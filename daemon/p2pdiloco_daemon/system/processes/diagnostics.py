@@ -83,5 +83,6 @@ def tracebacks_in(stderr: str) -> str:
     parts = _ABOUT_CODE.split(stderr.rstrip())
     if len(parts) == 1:
         return ""
+    # The pattern has one group, so the code is at the odd indices and other text at the even ones.
     parts[::2] = map(private, parts[::2])
     return "".join(parts)

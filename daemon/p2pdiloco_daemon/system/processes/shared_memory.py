@@ -3,6 +3,8 @@
 It is one anonymous file with two areas, each of which has one flat float32 vector per fragment. The
 daemon writes `incoming`, and the child installs from it. The child writes `outgoing`, and the
 daemon copies from it. There is no lock, because messages say who may touch which vector.
+
+A child that needs the weights only once gets them in a plain file, from `open_weights_file`.
 """
 
 import importlib
@@ -35,7 +37,7 @@ class SharedTensors:
 
     def __init__(self, fd: int, fragment_sizes: Sequence[int]) -> None:
         self._memory = _Mapping(fd, memory_bytes(fragment_sizes))
-        self._memory.fd = os.dup(fd)  # A copy in another thread may outlast the caller's.
+        self._memory.fd = os.dup(fd)  # Another thread may write after the caller closes `fd`.
         weakref.finalize(self._memory, os.close, self._memory.fd)
         values = np.frombuffer(self._memory, dtype="<f4")
         bounds = np.cumsum([*fragment_sizes, *fragment_sizes])[:-1].tolist()
@@ -50,7 +52,7 @@ class SharedTensors:
         The content of `vector` is undefined afterwards.
         """
         offset = self._memory.offset_of(vector)
-        start = offset + -offset % mmap.PAGESIZE
+        start = offset + -offset % mmap.PAGESIZE  # rounded up to a page
         length = (offset + vector.nbytes - start) // mmap.PAGESIZE * mmap.PAGESIZE
         if length > 0 and hasattr(mmap, "MADV_REMOVE"):
             with suppress(OSError):  # Some sandboxes do not implement it.
@@ -78,6 +80,7 @@ def fill(target: Vector, parts: Iterable[Vector]) -> None:
 
 
 def memory_bytes(fragment_sizes: Sequence[int]) -> int:
+    """Returns the size of both areas together, at four bytes a value."""
     return 2 * 4 * sum(fragment_sizes)
 
 

@@ -142,7 +142,7 @@ class Supervisor[C: DataclassInstance, M: DataclassInstance](ABC):
             child = await self._started()
         except OSError as error:
             return Death(f"{self.name} could not be started: {error}")
-        # This reason stands if the supervisor is stopped during the start, or is interrupted.
+        # This is the result if the supervisor is stopped during the start, or is interrupted.
         death = Death(f"{self.name} was left")
         if child is None:
             return death

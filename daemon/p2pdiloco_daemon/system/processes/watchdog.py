@@ -1,9 +1,12 @@
 """Detects a hung child: a learner, a rollout worker or an evaluation.
 
-A child hangs if it has work, and shows no progress for `DEADLINE_S`. Its messages show progress,
-and it sends heartbeats while it loads, runs passes or waits. So does traffic on the disk, and the
-use of a core in work that cannot send heartbeats. We count polls, not seconds, so a suspend does
-not trigger this.
+A child hangs if it has work, and shows no progress for `DEADLINE_S`. Three things show progress:
+
+- any message, including the heartbeats that it sends while it loads, runs passes or waits,
+- traffic on the disk,
+- the use of a core, but only in an activity that cannot send heartbeats.
+
+We count polls, not seconds, so a suspend does not trigger this.
 """
 
 import asyncio
@@ -105,13 +108,14 @@ class Watchdog:
     async def until_hung(self, pid: int, has_work: Callable[[], bool] = lambda: True) -> str:
         """Waits until the process hangs, and returns a description of the hang.
 
-        Polls in which `has_work` is false are not charged. They do not reset the count either,
+        Polls in which `has_work` is false are not counted. They do not reset the count either,
         because callers time out and withdraw their work before the deadline.
         """
         usage = None
         while self._stalled_s < DEADLINE_S:
             await asyncio.sleep(POLL_S)
             before = usage
+            # The usage is read only once the child has been silent for a poll.
             usage = await asyncio.to_thread(usage_of, pid) if self._silent_s else None
             if has_work():
                 self._charge(before or usage or Usage(), usage or Usage())
@@ -121,11 +125,11 @@ class Watchdog:
         return f"{silence} while {self.activity.value}"
 
     def _charge(self, before: Usage, usage: Usage) -> None:
-        """Charges one poll of silence, given the usage at the previous poll and at this one."""
+        """Counts one poll of silence, given the usage at the previous poll and at this one."""
         cores = (usage.cpu_s - before.cpu_s) / POLL_S
         uses_disk = usage.disk_bytes - before.disk_bytes >= BUSY_BYTES
         is_busy = cores >= BUSY_CORES or uses_disk or usage.status in WORKING
-        # Elsewhere a busy core shows nothing, since a process spins while it waits for a hung GPU.
+        # In other activities a busy core proves nothing, as a process spins on a hung GPU.
         has_worked = is_busy if self.activity in _WITHOUT_HEARTBEATS else uses_disk
         has_progressed = has_worked and self._silent_s < BUSY_S_MAX
         is_stopped = usage.status == psutil.STATUS_STOPPED and not is_busy
