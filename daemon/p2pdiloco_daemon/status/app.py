@@ -2,7 +2,7 @@
 
 It serves the page's static files, and the status as JSON (`/api/status`), as a stream
 (`/api/events`) and as Prometheus metrics (`/metrics`). POST routes under `/api/` control the node,
-and `api_routes.py` adds the routes of OpenAI's API.
+and `api_routes.py` adds the routes of OpenAI's API. `Connections` limits the load on the port.
 
 Every account of the machine can reach a loopback port. The controls and the `Private` fields of the
 status therefore need the page's token, as `Authorization: Bearer TOKEN` or as `?token=TOKEN`. No
@@ -231,12 +231,14 @@ def build_app(
     app.router.add_get("/api/events", streams.handle, allow_head=False)
     app.router.add_get("/metrics", get_metrics)
     if settle is not None:
-        app.router.add_post("/api/settle", _controlling(lambda _request: settle()))
+        app.router.add_post("/api/settle", _requiring_token(lambda _request: settle()))
     if take_served is not None:
-        app.router.add_post("/api/served", _acting(partial(_post_served, take_served)))
+        app.router.add_post("/api/served", _requiring_header(partial(_post_served, take_served)))
     if act is not None:
         for action in ACTIONS:
-            app.router.add_post(f"/api/{action}", _controlling(partial(_post_action, act, action)))
+            app.router.add_post(
+                f"/api/{action}", _requiring_token(partial(_post_action, act, action))
+            )
     add_api(app.router, complete or _no_worker)
     return app
 
@@ -410,9 +412,9 @@ def _static_handler(body: bytes, content_type: str) -> Handler:
     return get_static
 
 
-def _controlling(handle: Callable[[web.Request], Awaitable[Control | None]]) -> Handler:
+def _requiring_token(handle: Callable[[web.Request], Awaitable[Control | None]]) -> Handler:
     """Wraps the handler of a route that controls the node, so that it also requires the token."""
-    act = _acting(handle)
+    act = _requiring_header(handle)
 
     async def post(request: web.Request) -> web.StreamResponse:
         return await act(request) if _has_token(request) else _error(403, _NEEDS_TOKEN)
@@ -420,7 +422,7 @@ def _controlling(handle: Callable[[web.Request], Awaitable[Control | None]]) -> 
     return post
 
 
-def _acting(handle: Callable[[web.Request], Awaitable[Control | None]]) -> Handler:
+def _requiring_header(handle: Callable[[web.Request], Awaitable[Control | None]]) -> Handler:
     """Wraps the handler of a route that changes something, so that it requires `ACTION_HEADER`.
 
     The route answers with the `Control` that `handle` returns, or with status 202 if there is none.

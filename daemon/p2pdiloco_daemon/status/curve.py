@@ -12,6 +12,7 @@ class Curve:
 
     def __init__(self) -> None:
         self._start: list[CurvePoint] = []
+        """The point at step 0, or nothing."""
         self._points: list[CurvePoint] = []
         self._width = 1
         """The number of values that are averaged into one point."""
@@ -38,7 +39,7 @@ class Curve:
             return
         self._points.append((step, sum(self._bucket) / len(self._bucket)))
         self._bucket.clear()
-        # That number is even, so the points can be paired.
+        # The point at step 0 takes two places, so that the others stay even and can be paired.
         if len(self._points) == CURVE_POINTS_MAX - 2 * len(self._start):
             self._halve()
 

@@ -49,6 +49,7 @@ _REMAINING = {
 
 
 _NEVER_SKIPPED = (Remaining.CHECK, Remaining.EXPORT)
+"""The work that `finish --skip-evaluation` does not skip."""
 
 
 _ONLY_SERVES = "This node no longer trains. It serves its model until the owner has the final one."
@@ -75,7 +76,8 @@ def diagnose(facts: Facts) -> Diagnosis:
     """Applies all rules, and chooses which of their findings are shown.
 
     A working node shows the finding that decides its state, and all problems. A node that has
-    stopped working shows only the problems that still matter.
+    stopped working shows only the problems that still matter. A problem takes the place of the bare
+    finding that the node is starting.
     """
     found = [finding for rule in RULES if (finding := rule(facts))]
     foremost = next(each for each in found if each.cause.state)
@@ -143,7 +145,8 @@ def _starting(facts: Facts) -> Finding | None:
     """Reports a node that has no core yet, with the stage of its start."""
     if facts.condition:
         return None
-    return Finding.of(*(facts.stage or (Cause.STARTING, facts.starting)))
+    cause, headline = facts.stage or (Cause.STARTING, facts.starting)
+    return Finding.of(cause, headline)
 
 
 def _going_back(facts: Facts) -> Finding | None:
@@ -201,7 +204,8 @@ def _without_training(facts: Facts) -> Finding | None:
 
 def _cut_off(facts: Facts) -> Finding | None:
     """Reports a node that has paused its learner, because it has lost all other members."""
-    if facts.condition is not Condition.ISOLATED or facts.stops_in_s != 0:
+    has_stopped_training = facts.stops_in_s == 0
+    if facts.condition is not Condition.ISOLATED or not has_stopped_training:
         return None
     why, remedy = ("", "") if problems.connection_fails(facts) else _why_out_of_reach(facts)
     headline = "Paused until a peer answers: this node has lost all others."

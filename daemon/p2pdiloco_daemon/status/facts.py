@@ -37,9 +37,9 @@ class Facts:
 
     is_settled: bool = False
     awaited: str = ""
-    """The core's sentence on whom it waits for, while the node is ready for the common start."""
+    """The core's sentence on the members for whom a ready node waits before the run starts."""
     why_waiting: str = ""
-    """The core's sentence on the absent members for whom the learners rest."""
+    """The core's sentence on the absent members for whom the learners have paused."""
     left_behind: str = ""
     """The names of the absent members that the run no longer waits for."""
     is_unconfirmed: bool = False
@@ -68,10 +68,11 @@ class Facts:
     is_learner_starting: bool = False
     """Whether the learner has yet to take its first step."""
     has_learner_loaded: bool = False
-    """Whether such a learner has loaded the model."""
+    """Whether a starting learner has loaded the model."""
     is_evaluating: bool = False
     is_script: bool = False
     why_detached: str | None = None
+    """Why no script is attached, on a node that trains by a user's script."""
     rollouts_death: Death | None = None
     disk_error: str | None = None
     is_disk_full: bool = False
@@ -85,6 +86,7 @@ class Facts:
     """Whether another machine has recently signed with this node's key."""
     is_bootstrap_peer: bool = False
     refusal: str | None = None
+    """Which member has refused this node, and why."""
     isolation_reason: str | None = None
     """Why no bootstrap peer is connected."""
     has_network: bool = True
@@ -108,7 +110,7 @@ class Facts:
     num_unready: int = 0
     """The other nodes that are here to train, but do not."""
     num_loading: int = 0
-    """Those of them that fetch or load the model."""
+    """The unready nodes that fetch or load the model."""
     num_silent: int = 0
     """The other nodes that came to train, and are silent without having left."""
     silent_names: Sequence[str] = ()

@@ -1,7 +1,12 @@
 """The annotations that publish a field of the status, and the formatting of such fields.
 
 `Metric` exports a field to Prometheus. `Figure` shows it to people, on one of the page's cards.
-`Private` keeps it from those who lack the page's token.
+`Private` keeps it from those who lack the page's access token. For example, the field
+
+    shards_held: Annotated[int, Figure("Shards here", "count", "setup", "of {shards_total:count}")]
+
+is shown on the card "setup" with the label "Shards here", the text "3" and the note "of 8".
+`declared` finds the annotations, and `render` makes those rows.
 """
 
 import re
@@ -56,9 +61,10 @@ class Figure:
     """The value above which the figure is shown as a warning, or the name of a field with it."""
     bad_above: float = inf
     unless: tuple[str, ...] = ()
-    """The sections of the status of which any one hides this figure."""
+    """The figure is hidden while the status has any of these sections."""
     optional: bool | Literal["for scripts"] = False
-    """Whether the figure is left out while it has no value, because it may never get one."""
+    """Whether the figure is left out while it has no value, because it may never get one. With "for
+    scripts", that holds only where a user's script trains."""
     sample: str = ""
     """The name of a field with the number of examples behind the value, which ends the note."""
     replaced_by: str = ""

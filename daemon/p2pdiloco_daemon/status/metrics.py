@@ -1,4 +1,9 @@
-"""Exports the known values of the status as Prometheus metrics."""
+"""Exports the known values of the status as Prometheus metrics.
+
+Most metrics are declared by a `Metric` annotation on a field. The others are computed at the end of
+this file. A *series* is a metric's values by their labels, with the key `()` if it has no labels.
+`Counters` keeps the metrics whose names end in `_total` from ever falling.
+"""
 
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import asdict, dataclass

@@ -61,9 +61,9 @@ _AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
 """The causes under which the peer trains, or follows the training of others."""
 
 _TOLD_ONCE = (Cause.LITTLE_GAIN,)
-"""The causes that judge the whole run. One warning tells them, and then only the page does."""
+"""The causes that judge the whole run. Each is logged only once, and is not in the bar's label."""
 EVENT_POLL_S = 2.0
-"""A night then has at most 15,000 events of progress."""
+"""The shortest interval between `progress` events, of which a night thus has at most 15,000."""
 
 
 logger = logging.getLogger(__name__)
@@ -105,7 +105,7 @@ class ProblemLog(logging.Handler):
 
     def _new_detail(self, finding: Finding) -> str:
         """Returns those sentences of the finding's detail that no recent warning contains."""
-        if finding.detail != unmarked(finding.detail):  # A part of it might lose its mark.
+        if finding.detail != unmarked(finding.detail):  # Splitting might unmark a private part.
             return finding.detail
         said = "\n".join(tuple(self._warnings))
         # This splits at each space that follows a full stop.
@@ -128,7 +128,10 @@ class ProblemLog(logging.Handler):
 
 
 async def show_progress(read_status: Callable[[], Status]) -> None:
-    """Keeps a progress line current on a terminal, and otherwise logs it now and then."""
+    """Redraws the progress at each poll, and now and then logs it if it has changed.
+
+    Where a terminal shows the progress, the logged line goes only to the log file.
+    """
     now = asyncio.get_running_loop().time
     problems = ProblemLog()
     logged = ""
@@ -312,7 +315,7 @@ def _members(status: Status) -> str:
 
 
 def _work(status: Status) -> Iterator[str]:
-    """Yields the owner's pause, and the loads and evaluations. Work on bytes has its own bars."""
+    """Describes the owner's pause, and the work under way that has no bar of its own in bytes."""
     pause = status.own_control.pause if status.own_control else None
     if pause and status.state is not NodeState.PAUSED and not status.remaining:
         yield f"This machine: {pause.sentence.removesuffix('.')}"

@@ -149,9 +149,9 @@ class WorkProgress(BaseModel, frozen=True):
     unit: Literal["tensor", "example"]
     done: _Count
     total: _Count
-    """It is 0 while nothing has been counted."""
+    """The total is 0 while nothing has been counted."""
     left_s: _Count
-    """It is 0 if it is not known."""
+    """The time left, or 0 if that is not known."""
     elapsed_s: _Count
 
     @classmethod

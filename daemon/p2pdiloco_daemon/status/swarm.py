@@ -58,7 +58,7 @@ class Fragment:
     local_steps: int = 0
     """Inner steps since this fragment was last overwritten."""
     merged_tokens: int = 0
-    """The tokens of all merges that led to this version: the sum of all nodes' `merged`."""
+    """The tokens of all merges that led to this version: the sum of all `tokens.merged`."""
     damaged_times: Annotated[int, Metric("fragment_damaged_total", "Memory corruptions found.")] = 0
     mended_s_ago: float | None = None
     """The seconds since a damaged or diverged copy was last replaced."""
@@ -78,15 +78,15 @@ class Member:
     ready: bool = True
     """Whether the member holds every fragment, and can take part in a round."""
     is_loading: bool = False
-    """Whether the member still fetches or loads the model. It then counts in no speed."""
+    """Whether the member still fetches or loads the model, and so adds nothing to the speed."""
     versions_behind: int | None = None
     step_s: float | None = None
     tokens_per_s: float | None = None
-    """It counts only target tokens."""
+    """The member's speed in target tokens."""
     processed_tokens_per_s: float | None = None
-    """It includes the prompts, and is None if this peer cannot know their share."""
+    """The speed including the prompts, or None if this peer cannot know their share."""
     last_heard_s: float | None = None
-    """It is 0 for this node."""
+    """The time since the member was last heard, which is 0 for this node."""
     is_synchronizer: bool = False
     invite_name: str | None = None
     """The owner's name for the invite that admitted the member, or else the start of its id."""
@@ -94,7 +94,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pacing:
-    """When this node wants its merges in a paced run, and the measurements behind that."""
+    """When this node wants its merges, and the measurements behind that."""
 
     policy: str
     sentence: str
@@ -107,9 +107,9 @@ class Pacing:
     per_token: bool = False
     """Whether the target and the bounds are seconds per token of the node's own completions."""
     quiet: Latency | None = None
-    """The bound with no transfer or merge in flight."""
+    """The bound on latency with no transfer or merge in flight."""
     syncing: Latency | None = None
-    """The bound during a transfer or merge."""
+    """The bound on latency during a transfer or merge."""
     answers_total: int = 0
     relearned: int = 0
     """How often the latency model was reset, because the machine's behaviour had changed."""

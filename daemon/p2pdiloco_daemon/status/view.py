@@ -1,15 +1,18 @@
 """The schema of the status, from which the JSON, the metrics, the command and the page are made.
 
 The fields are the keys of `GET /api/status`. A `Metric` annotation exports a field, and a `Figure`
-shows it to people. Any field that may quote the data must be marked `Private`. Fields may be added,
-but none is ever renamed or changes its unit. Durations (`_s`) are monotonic seconds, and `None`
-means "not known yet". The sections that are not frozen are the base classes of reports, which are
-updated in place.
+shows it to people. Any field that may quote the data must be marked `Private`. Only a client with
+the page's access token, a secret in the page's address, gets such a field.
+
+Fields may be added, but none is ever renamed or changes its unit. Durations (`_s`) are monotonic
+seconds, and `None` means that a value is unknown or does not apply. The sections that are not
+frozen are the base classes of reports, which are updated in place.
 
 Begin with `Status`, near the end. Its fields hold the sections, which are dataclasses too. Further
 sections are defined in `workers.py`, `whole_run.py` and `swarm.py`. `figures.py`
 explains the arguments of the annotations. The docstrings of the sections and their fields are
-published in docs/reference/status.md, and the glossary in ARCHITECTURE.md defines their terms.
+published in docs/reference/status.md. There, a field's docstring follows the help of its `Metric`
+or the docstring of its section, so it says only what those do not.
 """
 
 import dataclasses
@@ -101,7 +104,7 @@ class Progress:
     done: int = 0
     total: int | None = None
     done_bytes: int
-    """It is 0 unless the unit is bytes."""
+    """The same as `done` if the unit is bytes, and otherwise 0."""
     total_bytes: int | None
     percent: float | None
     bytes_per_s: float | None
@@ -193,7 +196,7 @@ class Traffic:
     upload_limit_bytes_per_s: Annotated[
         float | None, Metric("upload_limit_bytes_per_second", "Rate limit for payloads, if any.")
     ] = None
-    """It is None until the link has been saturated once."""
+    """There is no limit until the link has been saturated once."""
     upload_capacity_bytes_per_s: float | None = None
     """The uplink's measured capacity, or its share of a relay's."""
     relay_limit: Annotated[str | None, Figure("Limited by a relay", "text", optional=True)] = None
@@ -206,7 +209,7 @@ class Path:
     kind: str
     """One of "direct", "relayed", or "none" if the last dial has failed."""
     words: str
-    """It names the relay, or the cause if there is no path."""
+    """A description that names the relay, or the cause if there is no path."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -260,7 +263,7 @@ class Checkpoint:
         Metric("disk_written_last_day_bytes", "Bytes written to storage in the last 24 hours."),
         Figure("Written in 24 h", "bytes", warn_above="budget_bytes_per_day", optional=True),
     ] = None
-    """It covers all of the node's processes, and exists only on Linux."""
+    """The count covers all of the node's processes, and exists only on Linux."""
     budget_bytes_per_day: Annotated[
         int,
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
@@ -271,11 +274,11 @@ class Checkpoint:
         Metric("at_risk_seconds", "Seconds of training that a crash of all nodes can lose."),
         Figure("A crash of all nodes can lose", "duration", optional=True),
     ] = None
-    """It is `save_period_s`, plus the time that the slowest member's work takes to be merged."""
+    """That is `save_period_s`, plus the time until the slowest member's work is merged."""
     save_period_s: Annotated[
         float | None, Metric("save_period_seconds", "Longest time between two saves of the model.")
     ] = None
-    """It grows while saves fail. None if every merge is written."""
+    """The period grows while saves fail, and is None if every merge is written."""
     why_over_budget: Annotated[str | None, Figure("Budget not kept", "text")] = None
     unsaved_merges: Annotated[
         int,
@@ -299,7 +302,7 @@ class Disagreement:
             unless=("overview",),
         ),
     ] = None
-    """It compares the predictions on a fixed probe, and rises before the loss spikes."""
+    """The distance is between predictions on a fixed input, and rises before the loss spikes."""
     parameters: Annotated[
         float | None, Metric("parameter_disagreement", "Euclidean distance before the last mix.")
     ] = None
@@ -326,15 +329,15 @@ class Status:
     run: Run
     state: NodeState
     sentence: str
-    """The node's activity and its reason. Without the token, it has only the headlines of
-    `findings`."""
+    """The node's activity and its reason. Without the page's access token, it has only the
+    headlines of `findings`."""
     findings: Sequence[Finding] = ()
-    """The most important comes first."""
+    """The most important finding comes first."""
     remaining: Remaining | None = None
     """What this peer still does after the training, or None if nothing."""
     control: Control | None = None
     own_control: Control | None = None
-    """Only the owner's node has it, as a copy of `control`."""
+    """A copy of `control`, which only the owner's node has."""
     deadline: whole_run.Deadline | None = None
     directory: str | None = None
     page_url: str | None = None
@@ -349,14 +352,14 @@ class Status:
     """The flagged members and the audits; None unless the run is robust."""
     overview: whole_run.Overview | None = None
     results: Sequence[ResultRow] = ()
-    """They are set at the end of a run on own data. A member has its own, and the bootstrap peer
-    all."""
+    """The rows are set at the end of a run on the members' own data. A member has only its own row,
+    and the bootstrap peer has all."""
     general: whole_run.GeneralResult | None = None
-    """Every node has it at the end of a run."""
+    """Every node has this section at the end of a run."""
     result: whole_run.ResultSummary | None = None
-    """It is set once the owner has signed it and this node has it."""
+    """This section is set once the owner's signed result has reached this node."""
     ollama: whole_run.OllamaStep | None = None
-    """None on the owner's node, and if Ollama cannot run the model."""
+    """This section is None on the owner's node, and if Ollama cannot run the model."""
     follows: Annotated[str | None, Private()] = None
     """With `join --follow`: whom this machine follows, and which runs it has trained."""
     learning: Learning | None = None
@@ -370,12 +373,13 @@ class Status:
     held_out_accuracy_curve: Sequence[CurvePoint] = ()
     """(inner step, held-out accuracy, 0 to 1)."""
     experts: Experts | None = None
-    """None for any other model."""
+    """This section is None unless the model has experts."""
     reward_curve: Sequence[CurvePoint] = ()
-    """(step of the swarm, mean reward of this node's share, or on the bootstrap peer of all)."""
+    """(step of the swarm, mean reward of this node's episodes). The bootstrap peer has the mean of
+    all members."""
     recent_episodes: Annotated[Sequence[Episode], Private()] = ()
-    """The list is a sample of this node's share, or on the bootstrap peer of a member's, newest
-    first."""
+    """The list is a sample of the episodes that this node learns from, newest first. The bootstrap
+    peer has a member's."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
     rollouts: Rollouts | None = None
     dispatching: Dispatching | None = None
@@ -392,23 +396,23 @@ class Status:
     attempt: int = 0
     synchronizer: Synchronizer | None = None
     disagreement: Disagreement | None = None
-    """None unless the run gossips."""
+    """This section is None unless the run gossips."""
     running_s: Annotated[
         float | None,
         Metric("running_seconds", "Seconds that this peer has run, over all its starts."),
         Figure("Running for", "duration", "headline", "step {learner[step]:count}"),
     ] = None
-    """It stops growing when the run is finished."""
+    """The time stops growing when the run is finished."""
     uptime_s: Annotated[float, Metric("uptime_seconds", "Seconds since the daemon started.")]
     rounds: Sequence[Round] = ()
-    """Newest first."""
+    """The newest round comes first."""
     plan: Plan | None = None
-    """None unless the run is adaptive and some learner has made a step."""
+    """This section is None unless the run is adaptive and some learner has made a step."""
     pacing: Pacing | None = None
-    """None in any other run."""
+    """This section is None unless the run may postpone a merge."""
     fragments: Sequence[Fragment] = ()
     members: Sequence[Member] = ()
-    """Only those that have a learner are listed, which may include this one."""
+    """Only the nodes that have a learner are listed, which may include this one."""
     traffic: Traffic = field(default_factory=Traffic)
     loop_lag: LoopLag = field(default_factory=LoopLag)
     refusals: Annotated[
@@ -429,7 +433,7 @@ class Status:
     def to_json(self, *, redact: bool = False) -> JsonObject:
         """Returns the document of `GET /api/status`, with plain types, bounded lists and no NaN.
 
-        With `redact`, the `Private` fields are empty, and other texts lose their marked parts.
+        With `redact`, the `Private` fields are empty, and other texts lose what may quote the data.
         """
         bounded = dataclasses.replace(
             self,

@@ -25,12 +25,12 @@ class Completion:
     tokens_per_s: Annotated[
         float | None, Metric("run_merged_tokens_per_second", "Speed that gives the time left.")
     ]
-    """It is the sum of the members' speeds, and None until those are measured."""
+    """This is the sum of the members' speeds, and None until those are measured."""
     left_s: Annotated[float | None, Metric("run_left_seconds", "Time left at that speed.")]
     words: str
-    """It gives the reason if a number is unknown."""
+    """The progress in words, with the reason if a number is unknown."""
     export_command: str | None = None
-    """It is set once the run is finished."""
+    """The command that exports the model, once the run is finished."""
     is_final: bool = False
     """Whether the node has finished with a model that is saved, and confirmed by another node."""
 
@@ -42,7 +42,7 @@ class Deadline:
     due_at: float
     """Unix seconds."""
     words: str
-    """It includes the part of the run that the deadline leaves."""
+    """The deadline in words, with the part of the run that it leaves."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +54,7 @@ class Access:
     addresses: Sequence[str] = ()
     """This node's addresses, for a newcomer's `join --via`."""
     join_command: str | None = None
-    """With it, a newcomer who has an invite joins through this node."""
+    """The command with which a newcomer who has an invite joins through this node."""
     join_audience: str | None = None
     """Who can reach this node with that command."""
     refusals: Annotated[
@@ -324,8 +324,8 @@ class Evaluation:
     scorer: str | None = None
     """What the learner on this machine does for evaluation, if there is one."""
     precisions: Sequence[str] = ()
-    """The precisions of the curve's evaluations, which are not comparable. The losses are in the
-    last one."""
+    """The precisions in which the curve's points were evaluated. Points of different precisions are
+    not comparable, and this section's losses are in the last precision."""
     jump: LossJump | None = None
     comparison: str | None = None
     """The losses before and after training, in words. It is set at the end."""
@@ -351,7 +351,7 @@ class Account:
     stage: str | None = None
     """What the member is doing, by its own report."""
     download: str | None = None
-    """Its progress, in words."""
+    """The progress of its download, in words."""
     work: str | None = None
     """The progress of its load of the model, or of its result, in words."""
     obstacle: str | None = None
@@ -388,7 +388,7 @@ class Overview:
     """Whether the node trains too. Without a learner, `learner` and `tokens` are null."""
     evaluation: Evaluation = field(default_factory=Evaluation)
     saved_model: SavedModel | None = None
-    """It is set before the final evaluation, after which an earlier model may replace that one."""
+    """The model is saved before the final evaluation, after which an earlier one may replace it."""
     training_loss: Annotated[
         float | None,
         Figure(
@@ -420,7 +420,7 @@ class Overview:
     accounts: Sequence[Account] = ()
     """Sorted by `tokens_merged`, the largest first."""
     num_accounts: int = 0
-    """It includes those that are not listed."""
+    """The number of accounts, including those that are not listed."""
     refused_newcomers: Sequence[str] = ()
     """A sentence for each expired or revoked invite with which somebody has tried to join."""
 
@@ -430,7 +430,7 @@ class ResultRow:
     """One member's scores before training and with the final model, by its own report."""
 
     member: str
-    """It may hold a name that the member has chosen, which is untrusted text."""
+    """The member's name. The member may have chosen it, so it is untrusted text."""
     words: str
     """The row without `member`."""
     loss_before: float | None = None

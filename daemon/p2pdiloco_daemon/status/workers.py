@@ -1,6 +1,7 @@
 """The status sections about the learner and the rollout worker. Import them from `view`.
 
-`Learning`, `Dispatching` and `Episode` exist only in an RL run.
+`Learning`, `Dispatching` and `Episode` exist only in an RL run. There, one node dispatches the
+rollouts of a step, and then gives each learner a *share* of the episodes to train on.
 
 A `Metric` exports a field to Prometheus, and a `Figure` shows it to people; `figures.py` explains
 their arguments.
@@ -90,7 +91,7 @@ class Learner:
         Metric("processed_tokens_per_second", "Tokens processed per second, prompts included."),
         Figure("Processed here", note="tokens per second, with prompts", optional=True),
     ] = None
-    """It is estimated from `tokens_per_s`. An RL run has none."""
+    """This speed is estimated from `tokens_per_s`, and is None in an RL run."""
     tokens_per_s: Annotated[
         float | None,
         Metric("tokens_per_second", "Target tokens trained on per second."),
@@ -132,7 +133,7 @@ class Learner:
         Metric("compute_queued_seconds_total", "Compute time waiting for a CPU (Linux only)."),
     ] = 0.0
     stall_s: Annotated[float, Metric("stall_seconds_total", "Time between inner steps.")] = 0.0
-    """It covers installs, snapshots, messages and checkpoints, but not evaluations."""
+    """A stall covers installs, snapshots, messages and checkpoints, but not evaluations."""
     stall_queued_s: Annotated[
         float, Metric("stall_queued_seconds_total", "Stall time waiting for a CPU (Linux only).")
     ] = 0.0
@@ -279,7 +280,7 @@ class Rollouts:
         Metric("merges_paused_seconds_total", "Time that merges have waited for answers."),
         Figure("Merges paused", "duration", "rollouts", "in all, for answers", optional=True),
     ] = None
-    """It is unset if a core is free, and in RL."""
+    """This is None where merges never wait: if a core is free, and in an RL run."""
     restarts: Annotated[int, Metric("rollout_restarts_total", "Restarts of a dead worker.")] = 0
     last_error: Annotated[str | None, Private()] = None
 
@@ -287,7 +288,7 @@ class Rollouts:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Turn:
     number: int
-    """It counts from 0. The middle turns of a long episode are left out."""
+    """Turns count from 0. The middle turns of a long episode are left out."""
     prompt: str
     """The text that the policy has read since its last answer. Long texts lose their middle."""
     answer: str
@@ -331,7 +332,7 @@ class Experts:
     step: int
     layers: Sequence[ExpertLayer]
     num_layers: int
-    """It includes those that are not listed in a model with many experts."""
+    """The number of layers with experts. In a model with many experts, not all are listed."""
 
     @classmethod
     def of(

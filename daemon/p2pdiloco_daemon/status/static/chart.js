@@ -1,4 +1,7 @@
 // The charts of the status page, drawn as SVG.
+//
+// `chart` is the large one, of the loss or the reward. The "low" charts have one curve each. A
+// chart's `words` are its title, labels and explanations, and a point is [step or tokens, value].
 
 import {
   whole, NONE, count, byId, el, withAttributes, fill, onlyServes, setText, inUnit,
@@ -189,6 +192,7 @@ const lowChart = (id, read) => ({
   },
 });
 
+/** Draws a low chart into the SVG `target`. `told` has its points, its words and any upper limit. */
 function drawLow(target, told) {
   const [width, height] = [target.clientWidth, target.clientHeight];
   if (!width || !height) return;
@@ -213,7 +217,7 @@ const ROLLOUT_CURVES = {
   "groups/without_variance": { what: "Groups without variance", unit: "percent", limit: 100 },
 };
 
-/** A small chart for the held-out reward, each reward function, and what tells why they move. */
+/** A small chart for the held-out reward, each reward function, and each of `ROLLOUT_CURVES`. */
 export function drawRewards({ learning, overview }) {
   const charts = Object.entries(learning?.curves ?? {}).map(([tag, points]) => {
     const told = ROLLOUT_CURVES[tag] ?? { what: tag.replace("rewards/", ""), unit: "reward" };

@@ -27,6 +27,7 @@ const SYNC = {
   empty: { sign: "○", words: () => "empty" },
 };
 
+/** What can become of a token: its key in the ledger, its CSS class and its label. */
 const FATES = [
   ["merged", "merged", "Merged into the model"],
   ["pending", "pending", "Waiting to be merged"],
@@ -75,6 +76,7 @@ function drawMembers(status) {
   byId("members-why").hidden = status.state === "finished";
   setText("members-sum", silent ? `${here}, ${count(silent)} silent` : here);
   const invited = inviteNames(status);
+  // This key sorts this node first, then the members that are alive and ready, and then by name.
   const order = (m) => `${[!m.is_self, !m.alive, !m.ready].map(Number).join("")}${invited.get(m.peer) ?? clean(m.name)} ${m.peer}`;
   const sorted = [...status.members].sort((a, b) => (order(a) < order(b) ? -1 : 1));
   const paths = new Map(status.network.paths.map((path) => [path.peer, path]));
