@@ -19,7 +19,7 @@ BUSY_CORES = 0.02
 """A process that uses less than this share of a core is idle, apart from background threads."""
 
 STARVED_SHARE = 0.1
-"""While a process waits for a core or a disk, at least this share of its silence counts."""
+"""While a process waits for a core or a disk, this share of its silence still counts as a hang."""
 
 WORKING = (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
 """The states of a process that has a core, or waits for a core or a disk."""
@@ -103,7 +103,8 @@ class Silence:
     async def add(self, seconds: float) -> None:
         """Notes a poll of this length that the process has not answered.
 
-        A busy process is charged only for the share of a core that it actually got.
+        An idle process could have answered, so the whole poll is added to `charged_s`. For a busy
+        one, the poll is scaled by the share of a core that it actually got.
         """
         status, cpu_s, _ = await asyncio.to_thread(usage_of, self._pid)
         cores = 0.0 if self._cpu_s is None else (cpu_s - self._cpu_s) / seconds

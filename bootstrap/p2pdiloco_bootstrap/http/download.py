@@ -1,9 +1,9 @@
 """Downloads one body from several donors at once, chunk by chunk, and verifies it.
 
-Each donor has two chunks in flight, which hides its latency. If a donor fails, its chunk goes back
-to the others. If nothing else is left to do while a slow donor still holds a chunk, a faster donor
-is asked for that chunk too. Each request also acquires a semaphore, through which several downloads
-can share one limit.
+A *donor* is a peer that serves the body. Each has two chunks in flight, which hides its latency. If
+a donor fails, its chunk goes back to the others. If nothing else is left to do while a slow donor
+still holds a chunk, a faster donor is asked for that chunk too. Each request also takes one of the
+*slots* of a semaphore, through which several downloads can share one limit.
 
 The chunks are collected in a `Download`, which outlives the fetch. After all donors have failed,
 the next fetch therefore asks only for the rest. This module knows nothing of HTTP, and gets the
@@ -222,9 +222,9 @@ class CheckedFetch:
         try:
             await asyncio.to_thread(self._check, body.data, self._digest)
         except PeerError as error:
-            givers = set(body.donors.values())
-            if len(givers) == 1 and KEPT not in givers:
-                self._accuse(*givers)
+            donors = set(body.donors.values())
+            if len(donors) == 1 and KEPT not in donors:
+                self._accuse(*donors)
                 self.reasons[body.donors[0]] = str(error)
             return False
         return True

@@ -18,7 +18,8 @@ In these paths, {p} is the index of a fragment (one part of the model), and {v} 
 number of merges behind it. {term} and {attempt} name the election of the round's synchronizer. A
 merge record is the signed commit of a merge, and a snapshot is a fragment's full state.
 
-The `*_path` functions build these paths for clients.
+The `*_path` functions build these paths for clients. A probe is an upload by which a member
+measures its uplink. In gossip, "held" is the round whose vector the receiver already has.
 
 Any answer may also be 404 (not kept here) or 503 (too many requests); bodies honour a Range.
 Digests protect stored content, and the routes check no membership: `Host.serving` does that first.

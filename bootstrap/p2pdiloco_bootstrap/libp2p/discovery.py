@@ -5,7 +5,8 @@ and renews it at half its lifetime. A record (see `MemberRecords`) says how to r
 liveness comes from heartbeats.
 
 A record also names the member's relays and uplink, from which readers learn each relay's load, and
-the process that wrote it, from which `key_use` detects a second process with the same key.
+the *session*, which identifies the process that wrote it. From that, `key_use` detects a *twin*: a
+second process with the same key.
 
 Records expire by the wall clock, so this module also compares our clock with those of the peers.
 """
@@ -178,7 +179,7 @@ class Discovery:
         key_use.answer(other.session)
         try:
             return await self._store(roles, max(expires_at, other.expires_at + OUTLIVE_S))
-        finally:  # Our node may stop once it learns of the twin, so we write our answer first.
+        finally:  # Our node may stop once it learns of the twin, so our record is written first.
             key_use.judge(other.session, other.announced_at)
 
     async def _record_of_other_session(self) -> Announcement | None:
@@ -222,9 +223,7 @@ class Discovery:
             try:
                 stored = await self.announce(roles)
                 problems.succeeded(await self.clock_offset())
-            except (
-                OSError
-            ) as error:  # the DHT is slow, or p2pd is gone, which `Host.watch` reports.
+            except OSError as error:  # The DHT is slow, or p2pd is gone; see `Host.watch`.
                 problems.failed(error, self._host)
             await asyncio.sleep(RECORD_LIFETIME_S / 2 if stored else ANNOUNCE_RETRY_S)
 

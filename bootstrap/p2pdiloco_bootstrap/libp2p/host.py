@@ -151,6 +151,7 @@ class Host:
         self._redialer = Redialer(self._find)
         self._maintenance: list[asyncio.Task[None]] = []
         self._reachability: Reachability | None = None
+        """None for a host that never has to be reached through relays."""
         if may_need_relays(options):
             asks_for_dial_back = options.reachability != "private" and not options.announced
             self._reachability = Reachability(
@@ -473,6 +474,9 @@ class Host:
 @asynccontextmanager
 async def open_host(options: HostOptions) -> AsyncIterator[Host]:
     """Starts a host, and stops it on exit.
+
+    p2pd starts first, and then the DHT. The handshakes and the tunnel must run before the first
+    dial of the bootstrap peers, which comes last.
 
     Raises UserError if this machine or the options do not allow a host.
     """

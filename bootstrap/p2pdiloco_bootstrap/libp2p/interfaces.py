@@ -77,8 +77,9 @@ def own_addresses(reported: Sequence[str], interfaces: Iterable[Interface]) -> l
     for address in reported:
         ip = multiaddrs.ip_of(address)
         if ip and ip.is_loopback:
-            ports[ip.version] = address.split("/", 3)[3]
-    # An interface has many IPv6 addresses, of which one global and one local one will do.
+            ports[ip.version] = address.split("/", 3)[3]  # such as "tcp/7441"
+    # Every IPv4 address gets a key of its own. An interface has many IPv6 addresses, which share
+    # two keys, since one global and one local one will do.
     chosen = {}
     for interface in interfaces:
         kind = interface.ip if interface.ip.version == 4 else interface.ip.is_global

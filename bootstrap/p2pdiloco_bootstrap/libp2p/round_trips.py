@@ -45,7 +45,9 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self._samples: OrderedDict[str, deque[float]] = OrderedDict()
+        """Each peer's samples, newest first. The peer that was measured last is at the end."""
         self._unknown_s = 0.0
+        """The round trip that is assumed for a peer without samples."""
 
     def to(self, peer: str) -> float:
         """Returns the longer of the last two round trips to the peer, which include time in queues.

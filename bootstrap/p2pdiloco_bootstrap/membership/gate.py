@@ -16,6 +16,8 @@ A membership can have one run after another, so a hello also names the run whose
 holds. Members that hold different specs, or none yet, are admitted, but share only the DHT, the
 spec, probes and revocations.
 
+A *visitor* holds an invite and only tests the connection, without a handshake; see `Visits`.
+
 Peers of different protocols refuse each other. So that they can tell why, every protocol keeps the
 keys of `Greeting`, the `refusal` of `Verdict`, and the limits of their sizes.
 """
@@ -85,7 +87,7 @@ what a peer suggests."""
 VISIT_HEADER = "X-Visitor"
 """The header with the packed certificate in hex.
 
-An empty one is refused, but the refusal still shows the visitor this peer's time.
+An empty one is refused, but the visitor can still read this peer's clock from the response.
 """
 PATHS_WITHOUT_RUN = frozenset({"/v1/spec", "/v1/probe"})
 """The only paths for a visitor, and for a member that does not hold the run's spec."""
@@ -231,7 +233,7 @@ class Gate:
     def refusal_of(self, certificate: Certificate) -> Refusal | None:
         """Returns why a verified certificate is not valid now, or None if it is valid."""
         peer, grant, _ = certificate.credential
-        # Given an invite, `revocation_of` finds both kinds. Asking without it first tells which.
+        # With an invite, `revocation_of` also finds a revoked peer, so that is ruled out first.
         if self._orders.revocation_of(peer):
             return Refusal.REVOKED
         if self._orders.revocation_of(peer, grant.invite):
@@ -301,7 +303,8 @@ class Gate:
             self.owners_protocol = hello.protocol
         if not isinstance(hello, Hello):
             return self._refuse_protocol(peer, certificate.invite, hello.protocol)
-        if self.refused_invites.get(certificate.invite, ("",))[0] == peer:
+        last_refused_peer, _ = self.refused_invites.get(certificate.invite, ("", None))
+        if last_refused_peer == peer:
             del self.refused_invites[certificate.invite]
         self.runs[peer] = hello.run
         self.certificates[peer] = certificate

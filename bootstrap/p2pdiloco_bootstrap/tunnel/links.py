@@ -3,8 +3,11 @@
 This runs in the tunnel's process, on the QUIC library iroh.
 
 Anybody who knows a node's id and relay can open a link. It leads only to p2pd's port, where the
-gate asks for a certificate. Until the host has admitted a peer, it gets only a few links, streams
-and bytes, so that it cannot exhaust the node.
+gate asks for a certificate. A peer is a *stranger* until the host, our parent process, has admitted
+it. A stranger gets only a few links, streams and bytes, so that it cannot exhaust the node.
+
+Peers are named by their public *key*. Each tunnel process also draws a random *session* token, and
+pings exchange those, so that the links to a peer's earlier process can be closed.
 """
 
 import asyncio
@@ -301,7 +304,8 @@ class Link:
                 self._bytes_read += len(chunk)
                 if self._bytes_read > STRANGER_BYTES:
                     await self.is_member.wait()
-                if PACKET_BYTES <= len(chunk) < CHUNK_BYTES:
+                is_worth_batching = PACKET_BYTES <= len(chunk) < CHUNK_BYTES
+                if is_worth_batching:
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, longest_s)
                 reading_since = loop.time()
@@ -378,7 +382,10 @@ class Links:
             self._handshakes.append(accepting)
 
     async def dial(self, key: str, was_absent: bool) -> Link:
-        """Returns a link that has just answered, after giving it time to become direct."""
+        """Returns a link that has just answered, after giving it time to become direct.
+
+        `was_absent` says that the last dial of this peer got no answer, so this one sends less.
+        """
         link = await self._working_link(key)
         if link is None:
             link = self._add(await self._connect(key, was_absent))

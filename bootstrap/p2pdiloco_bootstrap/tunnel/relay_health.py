@@ -3,9 +3,13 @@
 iroh takes the relay with the quickest ping as its home relay, where peers find it, even if that
 relay does nothing else. Such a relay must therefore be set aside.
 
-A check by our own client is cheap and tells why a relay fails, but the fault may be the client's.
-So a failed check only calls for a trial of the relay by iroh itself. A relay is set aside if it
-fails its trial, or if iroh chooses it and cannot connect.
+A *check* by our own client is cheap and tells why a relay fails, but the fault may be the client's.
+So a failed check only calls for a *trial* of the relay by iroh itself. A relay is *set aside*, or
+withheld from iroh, if it fails its trial, or if iroh chooses it and cannot connect. It is used
+again once it passes a trial, or its check stops failing.
+
+The caller checks each relay that is `due`, and reports with `note_check`. If the relay then
+`needs_trial`, it reports that with `note_trial`.
 """
 
 import math
@@ -34,8 +38,10 @@ class _Relay:
     is_set_aside: bool = False
     has_passed_trial: bool = False
     has_failed_search: bool = False
+    """Whether our client, asking there for a peer, has lost the relay since the last check."""
     checked_at: float = -math.inf
     retry_at: float = -math.inf
+    """The earliest time of the next trial."""
     retry_s: float = 0.0
 
     @property
@@ -54,6 +60,7 @@ class RelayHealth:
         self._relays = {url: _Relay(fault, is_set_aside=True) for url, fault in faults.items()}
         self._chosen: str | None = None
         self._connect_by = math.inf
+        """When iroh must have connected to the relay that it has `_chosen` as its home."""
 
     @property
     def faults(self) -> dict[str, str]:
@@ -120,7 +127,10 @@ class RelayHealth:
     def note_check(
         self, url: str, fault: str | None, now: float, is_endpoint_silent: bool = False
     ) -> None:
-        """Takes the result of a check. A relay is used again once its check stops failing."""
+        """Takes the result of a check, whose `fault` is None if the relay works.
+
+        `is_endpoint_silent` says that our own endpoint has not answered a probe through the relay.
+        """
         relay = self._relays.get(url)
         if relay is None:
             return

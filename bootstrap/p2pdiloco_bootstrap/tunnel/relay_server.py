@@ -90,7 +90,11 @@ class RelayServer:
                 del self._outboxes[key]
 
     def _route(self, frame: bytes, sender: bytes, senders_outbox: Outbox) -> None:
-        """Answers a ping, or queues a datagram for its recipient with the sender's key in front."""
+        """Answers a ping, or queues a datagram for its recipient.
+
+        A datagram's frame has its type, the recipient's key, and then the content. The recipient
+        gets it with the sender's key in place of its own.
+        """
         kind = frame[:1]
         if kind == protocol.PING:
             senders_outbox.put(protocol.PONG + frame[1:9], is_urgent=True)

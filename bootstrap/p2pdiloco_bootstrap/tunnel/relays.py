@@ -1,7 +1,8 @@
 """Keeps an endpoint at relays that work, and finds out at which of them a peer can be dialed.
 
-`RelayHealth` makes the decisions. A relay that serves only the keys that it knows, as the run's
-meeting points do, can be neither checked nor searched.
+`RelayHealth` decides which relays iroh gets. Our own client of a relay *checks* whether it works,
+and *searches* it for a peer before iroh dials that peer there. A *private* relay serves only the
+keys that it knows, as the run's meeting points do, and so can be neither checked nor searched.
 """
 
 import asyncio
@@ -47,6 +48,7 @@ class Relays:
         self._tasks = tasks
         self._secret = iroh.SecretKey.generate()
         self._denying: set[str] = set()
+        """The relays that have turned out to be private, by denying our client's key."""
         self._checking: set[str] = set()
         self._in_use: set[str] = set()
         self._searches: dict[str, PeerSearch] = {}
@@ -121,7 +123,7 @@ class Relays:
     async def _judge(self, url: str) -> None:
         await self._check(url)
         if self.health.needs_trial(url, time.monotonic()):
-            # Only our own endpoint can try a private relay, so it gets that relay back.
+            # Only our own endpoint can try a private relay, so its trial counts as passed.
             is_private = url not in self._searches or url in self._denying
             has_passed = is_private or await works_for_iroh(url, self._overhead)
             self.health.note_trial(url, has_passed, time.monotonic())

@@ -15,7 +15,7 @@ returns is therefore dialed within 50 s.
 """
 
 RENEWAL_PATIENCE_S = (45.0, 1800.0)
-"""The first and the longest time for which a tunnel may reach nobody.
+"""The first and the longest time for which a tunnel may reach nobody before it is renewed.
 
 The first leaves time to change relays, and to repeat a check that has failed by chance.
 """

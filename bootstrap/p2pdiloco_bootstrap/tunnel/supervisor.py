@@ -5,7 +5,11 @@ connection (`Link`) to each such peer. `Tunnel.dial` returns an address on loopb
 can dial that peer.
 
 Two tunnels first meet at a relay, which is either a URL that the run names or one of the run's own
-machines (`libp2p/nat/meeting_points.py`). They then try to find a direct path.
+machines (`libp2p/nat/meeting_points.py`). They then try to find a direct path. The child *sets
+aside* a relay that fails.
+
+The child is polled for a `Report` every second. It is restarted if it exits or hangs. It is also
+*renewed*, which replaces it at once and keeps its dials, if it reaches nobody for a long time.
 
 A host also works without a tunnel, so nothing here ends the host. Instead, `Tunnel.problem` says
 why the tunnel cannot be used at the moment.
@@ -142,7 +146,9 @@ class Tunnel:
         self._has_answered = False
         self._has_hung = False
         self._online_at = _now()
+        """When the child last reported a home relay, or else when it first reported."""
         self._failure = None if self.is_installed else NOT_INSTALLED
+        """Why no child is working. The next report clears it."""
         self._told_problem: str | None = None
 
     @property

@@ -1,8 +1,14 @@
 """Remembers the addresses of peers, dials each by the best path, and redials lost ones.
 
-In order of preference, the paths are direct TCP, a direct tunnel, a circuit through one of the
-run's own relays, and a tunnel that stays relayed. That comes last because it may burden a free
-relay.
+In order of preference, the paths are:
+
+1. direct TCP,
+2. a direct tunnel, which carries p2pd's connection over QUIC,
+3. a *circuit*, which is a libp2p connection that another peer of the run relays,
+4. a tunnel that stays relayed, and so may burden a third party's free relay.
+
+The dials race, and the better paths get a head start. A relayed tunnel also waits for the circuits
+to fail, if we are connected to the relay of one.
 """
 
 import asyncio
@@ -81,7 +87,10 @@ class Dialer:
         self._without_tunnel: set[str] = set()
 
     def remember(self, peer: str, addresses: Sequence[str], has_tunnel: bool | None = None) -> None:
-        """Replaces the learnt addresses of `peer`, which may end in `/p2p/PEER`."""
+        """Replaces the learnt addresses of `peer`, which may end in `/p2p/PEER`.
+
+        A `has_tunnel` of None leaves unchanged what we know of the peer's tunnel.
+        """
         self._learnt[peer] = tuple(a.removesuffix(f"/p2p/{peer}") for a in addresses)
         self._learnt.move_to_end(peer)
         if has_tunnel:
@@ -279,7 +288,10 @@ async def _first_success(*dials: Awaitable[None]) -> None:
 
 @dataclass(slots=True)
 class _Retry:
-    """The backoff of one peer. `found` says whether a redial has reached it."""
+    """The backoff of one peer.
+
+    `asked_at` is when a request last failed. `found` says whether a redial has reached the peer.
+    """
 
     next_at: float
     asked_at: float

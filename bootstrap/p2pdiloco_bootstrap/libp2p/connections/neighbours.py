@@ -87,12 +87,14 @@ class Neighbours:
         self._connect = connect
         self._dht = dht
         self._kept = dict(bootstraps)
+        """The addresses of the peers to stay connected to: the bootstrap peers and the relays."""
         # An invite lists the bootstrap peer first. Members follow, as do those of `join --via`.
         self._statuses = {
             peer: BootstrapStatus(peer, False, (), role="member" if index else "owner")
             for index, peer in enumerate(bootstraps)
         }
         self._alone = True
+        """Whether no peer at all was connected after the last refresh."""
 
     def statuses(self) -> tuple[BootstrapStatus, ...]:
         return tuple(self._statuses[peer] for peer in self._bootstraps)

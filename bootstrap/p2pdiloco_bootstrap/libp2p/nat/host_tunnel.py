@@ -1,8 +1,8 @@
 """Attaches a tunnel to a host's p2pd, keeps it running, and moves connections to better paths.
 
 p2pd never dials a peer that it is connected to, so the order of `connections/dialer.py` holds only
-for the moment of the dial. A direct tunnel may become possible later, and so may a relay of the
-run's own.
+for the moment of the dial. `upgrade_paths` therefore reconnects later: from a circuit, which
+another peer of the run relays, to a direct tunnel, and from a public free relay to a circuit.
 """
 
 import asyncio
@@ -215,8 +215,10 @@ def _may_improve(
     if multiaddrs.only_circuits(connected[peer]):
         return tunnel.home_relay is not None and dialer.has_tunnel(peer)
     path = tunnel.path_to(peer)
-    is_guest = path is not None and is_free_relay(path.relay or "") and path.relayed_s > GUEST_S
-    return is_guest and has_open_circuit(dialer.latest(peer), connected)
+    has_overstayed = (
+        path is not None and is_free_relay(path.relay or "") and path.relayed_s > GUEST_S
+    )
+    return has_overstayed and has_open_circuit(dialer.latest(peer), connected)
 
 
 async def _upgrade(peer: str, control: P2pdClient, tunnel: Tunnel, dialer: Dialer) -> None:

@@ -197,21 +197,23 @@ class Reachability:
             logger.info("%s", self.sentence())
 
     async def _have_holes_punched(self, relayed: Iterable[str]) -> None:
-        """Closes the relayed connections that are due, so that p2pd tries to punch a hole."""
+        """Closes the relayed connections that are due, so that p2pd tries to punch a hole.
+
+        The first pass closes all, since they may be older than p2pd's knowledge of its address. A
+        peer that appears later only starts its backoff, as p2pd tries a new connection by itself.
+        """
         now = asyncio.get_running_loop().time()
         knows_address = any(map(_is_public_ipv4, self._own_addresses))
         if not knows_address or self.dialable is None or now < self._started_at + PUNCHES_AFTER_S:
             self._punches = None
             return
-        is_first = self._punches is None
+        is_first_pass = self._punches is None
         self._punches = self._punches or Backoff(*PUNCH_PAUSE_S)
         for peer in map(PeerId, relayed):
             is_due = self._punches.over(peer, now)
-            is_new = not self._punches.count(peer)  # p2pd tries a new connection by itself.
+            is_new = not self._punches.count(peer)
             self._punches.begin(peer, now)
-            # The first pass closes all connections, since they may be older than p2pd's knowledge
-            # of its address.
-            if is_due and (is_first or not is_new):
+            if is_due and (is_first_pass or not is_new):
                 logger.info("closing the relayed connection to %s for a direct one", short_id(peer))
                 await self._control.disconnect(peer)
 

@@ -39,7 +39,8 @@ class Packing:
         self._deflater = zlib.compressobj(wbits=-WINDOW_BITS, memLevel=MEMORY_LEVEL)
         self._inflater = zlib.decompressobj(wbits=-WINDOW_BITS)
         self._has_turn = True
-        """Whether the next write may begin a request or a response."""
+        """Whether nothing was written since the last read, so that a write may begin a request or a
+        response. Only such a write is deflated."""
         self._header = b""
         self._bytes_left = 0
         """The unread bytes of the current frame."""

@@ -1,5 +1,8 @@
 """Reads a process's TCP byte counters from Linux, as `ss -ti` does.
 
+The kernel lists all connections of the network namespace, each with a unique *cookie* and its
+counters. A connection is the process's own if one of its descriptors has that socket's inode.
+
 This needs no privilege. See sock_diag(7), and `struct tcp_info` in linux/tcp.h.
 """
 
@@ -73,7 +76,9 @@ class TcpMeter:
     def __init__(self, pid: int) -> None:
         self._descriptors = Path(f"/proc/{pid}/fd")
         self._ours: dict[int, _Counters] = {}
+        """The last counters of each of the process's connections, by cookie."""
         self._ignored: set[int] = set()
+        """The cookies of other processes' connections, and of those to an ignored port."""
 
     def read(self, ignored_ports: Collection[int] = ()) -> Reading:
         """Returns the traffic since the last call. It blocks, and raises OSError if unsupported.

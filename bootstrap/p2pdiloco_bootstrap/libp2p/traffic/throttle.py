@@ -3,6 +3,10 @@
 This module runs `p2pdiloco.bandwidth.upload_cap` on the event loop. Streams pass through it by way
 of `ThrottledStream`, DHT calls by `send`, and downloads that bypass p2pd by `download`. A node
 keeps the same `Throttle` when its host is restarted.
+
+The cap is a token bucket, `bucket`, which is None while there is no cap. A writer queues a callback
+with its *cost*, the estimated bytes on the wire, and is called when its *turn* has come. Reading
+has a cost too, for TCP's acknowledgements. `follow` corrects the estimates by the kernel's counts.
 """
 
 import asyncio
@@ -74,6 +78,7 @@ class Throttle:
         """Callbacks for a change of the cap."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_serving = False
+        """Whether `_serve` is running. A turn may call it again, which must then do nothing."""
 
     @property
     def cap(self) -> float | None:
@@ -211,7 +216,7 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
     ) -> None:
         super().__init__()
         self.is_bulk = False
-        """Whether no round waits for the response that is being sent."""
+        """Whether the response that is being sent has a low priority, as no round waits for it."""
         self._inner = inner
         self._throttle = throttle
         self._packing = packing

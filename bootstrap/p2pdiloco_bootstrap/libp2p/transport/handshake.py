@@ -1,9 +1,12 @@
 """Exchanges certificates with peers, and disconnects those that have none.
 
-The side that first needs to know the other opens the stream, and both then follow the same steps. A
-peer that has restarted therefore asks its callers again, without their having to notice the
-restart. p2pd itself accepts anybody, so a stranger can hold a connection, and a relay reservation
-with it, until a sweep closes it.
+The side that first needs to know the other opens the stream, and both then follow the same steps:
+each sends a hello with its certificate, and then its verdict on the other's. A peer that has
+restarted therefore asks its callers again, without their having to notice the restart.
+
+`require` is for the peers that we call, and `check` for those that call us. Both shake hands only
+if the `Gate` does not admit the peer yet. p2pd itself accepts anybody, so a stranger can hold a
+connection, and a relay reservation with it, until a periodic sweep closes it.
 """
 
 import asyncio
@@ -49,7 +52,8 @@ GRACE_S = HANDSHAKE_TIMEOUT_S
 """A peer that is not admitted stays connected for this long, so that it can learn why."""
 
 SPONSOR_RETRY_S = (10.0, 600.0)
-"""The first and the longest pause before a member is asked again to countersign."""
+"""The first and the longest pause before a member is asked again to be our *sponsor*, which
+countersigns our certificate."""
 
 _LENGTH = struct.Struct(">I")
 
@@ -98,7 +102,8 @@ class Handshakes:
         """Returns why a request from `peer` is refused, and counts the refusal. None admits it."""
         outcome = await self._outcome(peer, in_run)
         refusal = Refusal.MISSING if isinstance(outcome, OSError) else outcome
-        # A member without a spec cannot know that the owner has just signed one.
+        # A member without a spec cannot know that the owner has just signed one, so its refusal is
+        # not counted.
         is_early = refusal is Refusal.OTHER_RUN and self.gate.runs[peer] is None
         if refusal and not is_early:
             self.gate.count(peer, refusal)
@@ -148,7 +153,10 @@ class Handshakes:
         return outcome or self._known_refusal(peer)
 
     def _known_refusal(self, peer: str) -> Refusal:
-        """Returns why a peer is refused after a handshake, whose verdict may have revoked it."""
+        """Returns why a peer that has passed the handshake is still not admitted.
+
+        The peer's own verdict may have brought us the order that revokes it.
+        """
         certificate = self.gate.certificates.get(peer)
         return (certificate and self.gate.refusal_of(certificate)) or Refusal.MISSING
 

@@ -232,7 +232,10 @@ def _mark_bulk(request: web.Request, is_bulk: bool) -> None:
 
 
 async def _wait_for_uplink(traffic: Traffic, most: int, is_bulk: bool) -> int:
-    """Waits until up to `most` bytes may be written, and returns how many."""
+    """Waits until up to `most` bytes may be written, and returns how many.
+
+    A body that must let others go first, such as a bulk one, also waits for them, and writes less.
+    """
     uplink = traffic.uplink
     if uplink.distances.bypasses_uplink(sender()):
         await asyncio.sleep(0)  # A long body must not starve the other tasks.
