@@ -6,7 +6,8 @@ show that they are caught.
 `World` calls the first two groups of checks as the nodes run. A simulation run calls those "on
 demand" when it expects them to hold, as after its faults have ended.
 
-`promises.py` has the rules that can be checked by observing nodes from outside.
+`promises.py` has the rules that can be checked on a `Sight`, an observation of a node from outside.
+Each returns the description of a violation or None, and `Checkers.hold` raises for the former.
 """
 
 from collections import Counter
@@ -94,7 +95,7 @@ class Checkers:
         not reach back to the fork point. That happens because a donor restarts with few records."""
         self.slowest_spread_s = 0.0
         """Longest time from a commit until a machine had it."""
-        self._samples = len(world.machines) > LOOK_ALWAYS_MACHINES
+        self._checks_only_sample = len(world.machines) > LOOK_ALWAYS_MACHINES
         self._committed_at: dict[str, float] = {}
         self._children: dict[tuple[int, str], str] = {}
         """The first record that was committed on each (fragment, parent)."""
@@ -141,8 +142,8 @@ class Checkers:
                 self._fences.pop((machine.name, action.fragment), None)
 
     def _check_fence(self, machine: Machine, action: actions.PrepareContribution) -> None:
-        """Checks that a node never contributes to a round with an older fence than one
-        it joined."""
+        """Checks that a node never contributes to an older round than one it has joined on the
+        same head. Rounds are ordered by their *fence*, which is their term and attempt."""
         assert machine.node
         chain = machine.node.state.registers[action.round.fragment].chain
         assert chain
@@ -196,7 +197,8 @@ class Checkers:
         self.last_merge[record.fragment] = self.world.now
         self._committed_at[record.digest] = self.world.now
         known = self._children.setdefault((record.fragment, record.parent), record.digest)
-        self.forks += known != record.digest
+        if known != record.digest:
+            self.forks += 1
         if record.num_members < self.world.swarm.quorum and not record.is_final:
             raise self.broken(machine.name, f"{record} has fewer contributors than the quorum")
         names = [contributor.peer for contributor in record.contributors]
@@ -234,7 +236,7 @@ class Checkers:
             return
         self._check_not_blocked(machine)
         self._check_flagged(machine, node)
-        if self._samples and not self._is_sampled(event):
+        if self._checks_only_sample and not self._is_sampled(event):
             return
         for p in range(len(machine.replica)):
             self._check_lineage(machine, node, p)
@@ -521,9 +523,10 @@ def _fragment_sight(register: FragmentProgress, state: State | None) -> Fragment
 
 
 def _is_excused_by_rest(machine: Machine, since: float) -> bool:
-    """Returns whether a faulty member's learner has rested after this time, which it may do.
+    """Returns whether a faulty member's learner has rested (taken no steps) after this time.
 
-    Merges leave such a member out, so it soon has more tokens than the next merge could count.
+    That is allowed. Merges leave such a member out, so it soon has more tokens than the next merge
+    could count.
     """
     has_rested = machine.learner.rests or machine.learner.rest_ended_at > since
     return machine.is_faulty and has_rested

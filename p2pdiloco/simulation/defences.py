@@ -110,7 +110,8 @@ class Audits:
 
 
 class ModelChecks:
-    """Executes the actions that keep a fallback, drop it, and evaluate a model.
+    """Executes the actions that evaluate a model, and that keep or drop a *fallback*: a copy of the
+    model to return to.
 
     The held-out loss comes from a formula. It falls with the merged tokens, with some noise, and
     stays high forever once a ruinous merge has entered the model.
@@ -141,7 +142,8 @@ class ModelChecks:
             world.compute(machine, EVALUATION_S, partial(self._report, machine, evaluation))
         else:
             assert machine.node
-            self.num_trials += bool(machine.node.state.trial.fragments)
+            if machine.node.state.trial.fragments:
+                self.num_trials += 1
             disk.fallback = None if disk.full else [copy.copy(log) for log in disk.fragments]
             for log in disk.fallback or ():
                 log.merges = dict(log.merges)

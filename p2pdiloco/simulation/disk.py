@@ -101,6 +101,8 @@ class FragmentLog:
         if record.version % SNAPSHOT_EVERY == 0 or record.version - newest > SNAPSHOT_EVERY:
             held = {each.state.version: each for each in (*self.snapshots, Snapshot(state, record))}
             oldest = [*held][-SNAPSHOTS_KEPT:][0]
+            # The last witnessed merge stays reachable. The first pinned version is that of a
+            # snapshot, and the others are the merges that lead on from it.
             pinned = versions_to_pin(record, held)
             self.snapshots = [each for v, each in held.items() if v >= oldest or v in pinned[:1]]
             self.merges = {v: r for v, r in self.merges.items() if v > oldest or v in pinned[1:]}
@@ -166,6 +168,7 @@ class Disk:
     proofs: dict[str, list[str]] = field(default_factory=dict)
     """The digests of a false record's inputs, by the record's digest."""
     fallback: list[FragmentLog] | None = None
+    """The model to return to, which is kept during a trial or a change of lineage."""
     kept: list[list[FragmentLog]] = field(default_factory=list)
     """The bootstrap peer's states for a rollback."""
 

@@ -1,4 +1,8 @@
-"""Checks what each node says and does at the end of a run, against what really happened."""
+"""Checks what each node says and does at the end of a run, against what really happened.
+
+A node is *drained* once it has nothing left to merge or fetch. The bootstrap peer then *seals* its
+model as the final one. A finished node's *claim* is the model that it calls final.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -20,7 +24,9 @@ class Endings:
     def __init__(self, hold: Callable[[PeerId, str], None]) -> None:
         self._hold = hold
         self._ending_lives: set[tuple[PeerId, int]] = set()
+        """The nodes that are ending, each with the `life` that identifies its process."""
         self._num_orders: dict[PeerId, int] = {}
+        """How many orders each node knew when it was last ending."""
         self._holders: defaultdict[Model, set[PeerId]] = defaultdict(set)
         """The nodes that were ready to end with each model."""
         self._claims: dict[PeerId, Model | None] = {}
@@ -54,7 +60,8 @@ class Endings:
     def _check_resumption(self, state: CoreState) -> None:
         """Checks that a node resumes training only for an order or a whole new lineage.
 
-        The low token count in the middle of a replay must not make it resume.
+        A node that replays a lineage from an older snapshot has too few tokens for a while. That
+        must not make it resume.
         """
         self._claims.pop(state.me, None)
         if _num_orders(state) != self._num_orders[state.me] or not state.end_tokens:

@@ -144,8 +144,8 @@ class Sleep:
     def end(self, world: World) -> None:
         machine = world.machines[self.name]
         if machine.is_asleep:
-            # The second argument is the time that the clock has missed, which is 0 if it ran on.
-            world.wake(machine, self.stops_clock * (self.duration_s - FALLING_ASLEEP_S))
+            uncounted_s = self.duration_s - FALLING_ASLEEP_S if self.stops_clock else 0.0
+            world.wake(machine, uncounted_s)
 
 
 @dataclass(frozen=True, slots=True)

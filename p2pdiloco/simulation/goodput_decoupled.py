@@ -1,13 +1,16 @@
-"""M learners under failures or of mixed speeds, merging by the production protocol.
+"""Simulates M learners that merge by the production protocol, under failures or at mixed speeds.
 
 Each learner is an elastic job with a share of the chips, and one machine of the `World`. When its
 job stops, its node is killed; it then restarts from disk and catches up while the others keep
 merging. A learner that blocks ends the run with `PromiseBroken`.
 
-The protocol code is too slow for the thousands of failures that a narrow interval needs. Goodput is
-therefore the product of two factors: the share of time that failures leave to M independent
-learners, from a long run of the failure process alone, and the protocol's efficiency in a short
-window of the World, where catch-ups and aborted steps are the loss.
+The protocol code is too slow for the thousands of failures that a narrow confidence interval needs.
+Goodput is therefore the product of two factors. One is the share of time that failures leave to M
+independent learners, from a long run of the failure process alone. The other is the protocol's
+efficiency in a short window of the World, where catch-ups and aborted steps lose time.
+
+`run_decoupled` does that for one cell of the paper's table. `run_mixed` repeats the paper's
+experiment with two kinds of accelerator, which has no failures.
 """
 
 import random
@@ -108,6 +111,7 @@ def merge_under_failures(cluster: Cluster, num_chips: int, num_learners: int, se
     """Runs one window of the World. Raises PromiseBroken if the protocol breaks a promise."""
     window_s = cluster.step_s * max(WINDOW_STEPS_MIN, WINDOW_LEARNER_STEPS / num_learners)
     rng = random.Random(f"window {seed}")
+    # The window begins once the failure process is in its steady state.
     settled_s = 2 * (cluster.return_s + cluster.standby_s)
     endless = (elastic_runs(cluster, num_chips / num_learners, rng) for _ in range(num_learners))
     jobs = [window(each, settled_s, settled_s + window_s) for each in endless]
@@ -213,7 +217,11 @@ def synchronous_goodput(seed: int) -> float:
 def _schedule(
     world: World, machine: Machine, runs: Sequence[Run], shift_s: float, end: float
 ) -> None:
-    """Kills and starts the node along with its job. The learner's startup overlaps the stop."""
+    """Runs the node during each of its job's `runs`, and kills it in between.
+
+    `shift_s` converts the job's times to the world's. The node starts early, so that its learner is
+    ready when a run begins.
+    """
 
     def begin(speed: float) -> None:
         machine.learner.slowdown = 1 / speed

@@ -8,6 +8,9 @@ shapes. The means below are calibrated against all rows of its Table 1 together;
 `benchmarks/results/goodput.md`. The shapes are our choice. They hardly matter, because goodput
 depends only on the means as long as a stop absorbs the failures that happen during it.
 
+Chips fail and return in groups, called *slices*. A `Run` here is one stretch of training between
+two stops of a job.
+
 In a rigid job, a failure stops all chips until the failed slice is replaced and all have restarted.
 In an elastic job, a failure stops all chips briefly. Training then resumes on the remaining slices,
 and slices that return are taken in later. Both kinds keep their state in the memory of the

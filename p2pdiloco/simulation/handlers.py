@@ -2,7 +2,8 @@
 
 In a round, a member keeps its contribution ready, and the synchronizer pulls it, merges it with the
 others, and commits the result. Every other node then catches up: it downloads that merge, or a
-snapshot and several merges, from donors.
+snapshot and several merges, from *donors*, which are the peers that have them. A merge may also be
+*streamed* from the node's *parent* in the tree by which merges spread.
 
 No tensors exist here. States and payloads are digests, and only their sizes and delays are
 modelled. The handlers let virtual time pass, and answer a node with the events that the daemon
@@ -58,11 +59,12 @@ class Transfer:
 
     @property
     def num_items(self) -> int:
-        return len(self.catch_up.records) + (self.catch_up.snapshot is not None)
+        num_snapshots = 0 if self.catch_up.snapshot is None else 1
+        return num_snapshots + len(self.catch_up.records)
 
     def record(self) -> Record | None:
         """Returns the record of the current item, or None if it is the snapshot."""
-        index = self.item - (self.catch_up.snapshot is not None)
+        index = self.item if self.catch_up.snapshot is None else self.item - 1
         return self.catch_up.records[index] if index >= 0 else None
 
 
@@ -109,7 +111,7 @@ class ActionHandlers:
         """Downloads a peer's contribution to a round."""
         machine.pulled.setdefault(round_id, {})
         other = self.world.reaches(machine, peer)
-        found = _on_offer(other, round_id, machine.name)[0] if other else None
+        found, _ = _on_offer(other, round_id, machine.name) if other else (None, None)
         ends = partial(self._pull_ends, machine, round_id, peer)
         self.world.download(machine, peer, ends, found.num_bytes if found else 0)
 
@@ -285,6 +287,8 @@ class ActionHandlers:
         self._next_chunk(machine, transfer)
 
     def _next_chunk(self, machine: Machine, transfer: Transfer) -> None:
+        """Fetches the next chunk of the current item. Each outcome calls this again, until the
+        transfer is complete or no donor is left."""
         world = self.world
         if _has_item(machine, transfer):
             world.compute(machine, APPLY_S, lambda: self._item_arrives(machine, transfer))
@@ -469,7 +473,10 @@ def _log_to_return_to(machine: Machine, fragment: int) -> FragmentLog | None:
 def _on_offer(
     machine: Machine, round_id: RoundId, asking: PeerId
 ) -> tuple[Contribution | None, PeerId | None]:
-    """Returns the machine's contribution or that of its group, and who may pull it."""
+    """Returns the machine's contribution, and who may pull it.
+
+    In a two-stage merge, a group's leader offers the group's merge to its upstream synchronizer.
+    """
     assert machine.node
     register = machine.node.state.registers[round_id.fragment]
     if register.round and register.round.upstream == asking:

@@ -1,4 +1,10 @@
-"""Simulates learners: inner steps, with installs and snapshots in between."""
+"""Simulates learners: inner steps, with installs and snapshots in between.
+
+A learner's state is a `LearnerModel`. It takes a series of steps as one event, and serves the
+node's requests only at the *boundary* that ends a series. A request is therefore queued, and
+`cut_short` brings the boundary forward. An *install* gives the learner a new state of a fragment,
+and a *snapshot* takes its contribution to a round.
+"""
 
 from collections.abc import Callable
 
@@ -21,7 +27,7 @@ class Training:
         self.world = world
 
     def start(self, machine: Machine) -> None:
-        """Starts the learner process, unless a pause has come between or another one runs."""
+        """Starts the learner process, unless it runs already or the node was paused meanwhile."""
         if machine.learner.alive or not self.world.node(machine.name).state.has_learner:
             return
         self._fail_endings(machine)
@@ -58,7 +64,10 @@ class Training:
             resume()
 
     def install(self, machine: Machine, fragment: int, version: int, keep: float = 0.0) -> None:
-        """Queues the replica's state for the learner to install at its next step boundary."""
+        """Queues the replica's state for the learner to install at its next step boundary.
+
+        `keep` is the share of the work since its last snapshot that the learner keeps.
+        """
         state = machine.replica[fragment]
         learner = machine.learner
         assert state and state.version == version
@@ -85,7 +94,7 @@ class Training:
             self.world.soon(machine, 0.0, lambda: self.world.handle(machine, failed))
 
     def ask(self, machine: Machine, round_id: RoundId, hold: bool) -> None:
-        """Requests a snapshot for a round."""
+        """Requests a snapshot. With `hold`, the learner then blocks until it gets a new state."""
         machine.learner.asked[round_id.fragment] = round_id
         if hold:
             machine.learner.held_for.add(round_id.fragment)

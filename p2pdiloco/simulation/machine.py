@@ -161,7 +161,7 @@ class LearnerModel:
     step_s: float
     tokens_per_step: int
     typical_tokens_per_step: float | None = None
-    """The tokens that the current step would have at the whole data's share of answers."""
+    """The tokens that the current step would have if its share of target tokens were the data's."""
     alive: bool = False
     life: int = 0
     slowdown: float = 1.0
@@ -177,11 +177,11 @@ class LearnerModel:
     ending: dict[int, actions.CutRound | actions.FinishRound] = field(default_factory=dict)
     """Rounds of gossip to be ended at the next boundary, by fragment."""
     visits: list[actions.TakeValues | actions.BlendValues] = field(default_factory=list)
-    """Below-quorum mixing requests for the next boundary."""
+    """Requests for the next boundary, from a quorum run that gossips while it lacks its quorum."""
     held_for: set[int] = field(default_factory=set)
     """Fragments after whose snapshot the learner blocks."""
     cut: set[int] = field(default_factory=set)
-    """Fragments whose round was cut. The learner blocks until their next state arrives."""
+    """Fragments for whose next state the learner is blocked."""
     steps_total: int = 0
     next_boundary: float = 0.0
     pace_s: float = 0.0
@@ -203,7 +203,8 @@ class LearnerModel:
     update_steps: int = 1
     """The batch factor of the updates that are under way."""
     counts_all: bool = False
-    """Whether the counters of kept work carry over whole, as in a scaled run."""
+    """Whether kept work counts with all its steps and tokens, whatever share of it is kept. That is
+    so in a run that scales its settings."""
     steps_max: int | None = None
     """In an RL run, the number of steps after which the learner waits for the merge."""
     tokens_trained: int = 0
@@ -244,8 +245,8 @@ class LearnerModel:
         self.alive = False
         self.stepping = False
         self.resume = None
-        # A hang counts as one stall, which ends with the process.
-        self.stalled -= self.is_hung
+        if self.is_hung:  # A hang counts as one stall, which ends with the process.
+            self.stalled -= 1
         self.is_hung = False
 
     def step(self, num: int) -> None:
@@ -336,6 +337,7 @@ class Machine:
     """For each fragment, the contribution that waits to be pulled."""
     pulled: dict[RoundId, dict[PeerId, Contribution]] = field(default_factory=dict)
     merged: dict[RoundId, State] = field(default_factory=dict)
+    """The results of the merges that this machine has computed, but not yet committed."""
     catching_up: dict[int, int] = field(default_factory=dict)
     """The number of catch-ups under way for each fragment."""
     rotten: set[int] = field(default_factory=set)
@@ -349,6 +351,7 @@ class Machine:
     received: dict[tuple[MixId, PeerId], float] = field(default_factory=dict)
     """Vectors fetched from gossip partners."""
     aggregated: dict[RoundId, Contribution] = field(default_factory=dict)
+    """In a two-stage merge, the merged contribution of the group that this machine leads."""
     inputs: dict[str, RoundId] = field(default_factory=dict)
     """By digest, the contributions that auditors may fetch."""
     is_owner: bool = False

@@ -2,6 +2,14 @@
 
 A vector is represented by one number, and an outer gradient by a draw of unit noise. That is enough
 to see whether mixing preserves the members' sum, and how far they drift apart.
+
+A round has up to two mixes, which a `MixId` names by its part:
+
+    "start"  Mix1: partners average their parameters of the round's start, while they train.
+    "outer"  Mix2: the round is *cut*, which blocks the learner, and outer gradients are averaged.
+
+The part "local" has a member's current values. It serves the last mix, which ends the run, and a
+quorum run that gossips while it lacks its quorum.
 """
 
 import statistics

@@ -1,7 +1,8 @@
 """Simulation runs of a new run that is left unattended, with sleeps, hangs and changes of speed.
 
-The first machine is the owner's node, which may also be paused. Each `simulate_` function returns
-the world at its end, or raises PromiseBroken.
+Such a run is a *night*. The first machine is the owner's node, which may also be paused, and the
+others are its *friends*. Each `simulate_` function returns the world at its end, or raises
+PromiseBroken.
 """
 
 import random
@@ -197,7 +198,11 @@ def _watch(world: World, has_slow_links: bool) -> None:
 
 
 def _serve(world: World) -> None:
-    """Restarts members as the daemon does: to serve the final model, and to train if it resumes."""
+    """Periodically restarts members as the daemon does.
+
+    A member that has finished with another model than the owner's starts again, only to serve it.
+    If the run then resumes, that member restarts to train.
+    """
     world.at(world.now + WATCH_S, partial(_serve, world))
     for machine in world.machines.values():
         if machine.only_serves and machine.answers and not world.node(machine.name).state.is_ending:

@@ -2,8 +2,11 @@
 
 `Swarm` describes what is simulated, and derives a run spec from that. `Runtime` runs callbacks in
 the order of their virtual times, and models the delays of computations, downloads and disk writes.
-`world.py` adds the nodes. The owner's node is one of the machines, with or without a learner,
-or is offline but for serving version 0.
+`world.py` adds the nodes.
+
+The owner's node is named `GENESIS_DONOR`, because it serves version 0 of the model. It may be a
+machine that trains, or one without a learner, which is called an *observer*. Otherwise it is no
+machine at all, and does nothing but serve version 0.
 """
 
 import heapq

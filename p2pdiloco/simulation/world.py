@@ -4,7 +4,11 @@ The simulator adds plausible delays and checks invariants. Every decision is the
 
 `World.handle` is the centre. It gives one event to a node, carries out the actions that come back
 in place of the daemon, and runs the checkers. The results of those actions return as later events.
-The methods before it start, stop and disturb machines, and `faults.py` calls them.
+The methods before it start, stop and disturb machines, and `faults.py` calls them. `Owner` issues
+the owner's orders.
+
+A machine's `life` changes at each start and stop, so that a callback can tell whether the process
+that scheduled it is still running.
 """
 
 import hashlib
@@ -40,6 +44,7 @@ EPOCH_S = 1.8e9
 
 OWNER = PeerId("owner")
 COURIER_S = 5.0
+"""The interval between the owner's attempts to deliver its orders."""
 
 
 class World(DataPlane):
@@ -134,7 +139,7 @@ class World(DataPlane):
         """Pauses or resumes the owner, whose node keeps running. That outlasts a restart."""
         machine.is_observer = is_paused
         if machine.node:
-            # A stalled daemon first works off what its learner has reported, hence two turns.
+            # The change is deferred twice, so that a stalled daemon first handles its backlog.
             change = partial(self._change_learner, machine)
             self.soon(machine, 0.0, partial(self.soon, machine, 0.0, change))
 
@@ -148,15 +153,18 @@ class World(DataPlane):
     def stall(self, machine: Machine, with_learner: bool) -> int:
         """Sends SIGSTOP to the daemon, and optionally the learner. Returns `life` for `go_on`."""
         machine.stalled += 1
-        machine.learner.stalled += with_learner
+        if with_learner:
+            machine.learner.stalled += 1
         return machine.life
 
     def go_on(self, machine: Machine, with_learner: bool, life: int) -> None:
         """Sends SIGCONT, unless the machine has restarted since it was stalled."""
         if machine.life != life:
             return
-        machine.learner.stalled -= with_learner
-        self.training.go_on(machine)  # what it reports queues behind what it reported before
+        if with_learner:
+            machine.learner.stalled -= 1
+        # The learner resumes before the daemon, so that its new events queue behind the backlog.
+        self.training.go_on(machine)
         machine.stalled -= 1
         while machine.backlog and machine.answers:
             machine.backlog.popleft()()
@@ -263,8 +271,8 @@ class World(DataPlane):
             self.soon(machine, 0.0, partial(self._leave_if_finished, machine))
 
     def _leave_if_finished(self, machine: Machine) -> None:
-        """Stops a finished node, unless its learner, like a script, has yet to take the final
-        model."""
+        """Stops a finished node. A stalled learner defers that, since a real node waits for a
+        user's script to take the final model."""
         is_finished = machine.node and machine.node.condition is Condition.FINISHED
         if is_finished and not machine.learner.stalled:
             self.checkers.finished(machine)
@@ -418,7 +426,8 @@ class Owner:
     def _deliver(self) -> None:
         """Retries until one node has all orders. The other nodes learn of them by gossip.
 
-        That node is the owner's. If that is not simulated, it is any member that it would reach.
+        That node is the owner's. Where the owner's node is not simulated, any member that it could
+        reach will do.
         """
         world = self.world
         takers = [
