@@ -1,4 +1,8 @@
-"""The dense codecs, which send every value: `float32`, `bf16`, `int8` and `int4`."""
+"""The dense codecs, which send every value: `float32`, `bf16`, `int8` and `int4`.
+
+Each is a `Quantizer`. numpy has no bf16, so such numbers are held as *halves*: the upper 16 bits of
+their float32, as uint16.
+"""
 
 from dataclasses import dataclass, field
 
@@ -55,7 +59,8 @@ class Bf16:
 
     def pack(self, values: Vector) -> Bytes:
         bits = values.view(np.uint32)
-        halves = (bits + (0x7FFF + (bits >> 16 & 1)) >> 16).astype(np.uint16)
+        # A tie rounds up only if the upper half is odd.
+        halves = ((bits + (0x7FFF + (bits >> 16 & 1))) >> 16).astype(np.uint16)
         check_finite(values)
         _check_finite_halves(halves)
         return to_planes(halves.view(np.uint8), 2)

@@ -1,17 +1,18 @@
 """Delta coding of a vector against the copy that the receiver holds.
 
-Mixing parameters (optim/mixing.py) needs the partner's whole vector, round after round, though it
-moves by a small step between two exchanges. So the sender codes its difference to the value that
-the receiver has decoded before, which both ends compute to the same last bit:
+In gossip (optim/mixing.py), a node needs its partner's whole vector in every round, although that
+vector changes little between two rounds. The sender therefore encodes only its difference from the
+*base*, the copy that the receiver decoded in an earlier round. Both ends compute the new copy to
+the same last bit, as in CHOCO-SGD (arXiv 1902.00340):
 
-    payload = codec(x_t - held),   held <- held + decode(payload)
+    payload = encode(values - base),   new copy = base + decode(payload)
 
-as in CHOCO-SGD (arXiv 1902.00340). What the codec loses is part of the next difference, so errors
-do not add up, and they shrink as the vector comes to rest. The receiver names what it holds in its
-request; that alone moves the sender's knowledge on, so lost payloads and restarts do no harm.
+What the codec loses is part of the next difference, so errors do not add up, and they shrink as the
+vector converges. The sender never assumes that a payload has arrived. Instead, each request names
+the round of the receiver's copy, so that a lost payload does not become a base.
 
-It costs one more vector per partner and direction on either side, so it suits partners that come
-back. Others start from a vector that everybody has, such as the weights of the last merge.
+Both ends must keep copies for each partner, so this suits partners that meet repeatedly. A receiver
+without a copy starts from a *common* vector that both ends know, such as zeros.
 """
 
 from p2pdiloco.compress.codec import decode, encode
@@ -24,38 +25,40 @@ trained."""
 
 
 class Sent:
-    """Tracks the copies of our vector that a partner may hold.
+    """Tracks the copies of our vector that one partner may hold, by the number of their round.
 
-    They are the vector that everybody has, the last one acknowledged, and the last one sent.
+    They are the common vector (under None), the copy that the partner last named, and the copy that
+    we last sent.
     """
 
     def __init__(self, common: Vector) -> None:
         self._copies: dict[int | None, Vector] = {None: common}
 
-    def knows(self, number: int | None) -> bool:
-        """Returns whether we still have the copy of round `number`, or the common one for None."""
-        return number in self._copies
+    def knows(self, round_number: int | None) -> bool:
+        """Returns whether we still have the copy of this round. We always have that of None."""
+        return round_number in self._copies
 
     def encode(
         self,
-        number: int,
+        round_number: int,
         values: Vector,
-        held: int | None,
+        base_round: int | None,
         wire: WireFormat,
         density: float | None = None,
     ) -> tuple[bytes, Vector]:
-        """Returns the payload of round `number` and the vector that the partner will decode.
+        """Returns this round's payload, and the copy that the partner will decode from it.
 
-        The partner holds round `held`, or the common vector if that is None. Raises PeerError if we
-        have no copy of that round; the partner should then start from None.
+        `base_round` is the round of the copy that the partner holds, or None for the common vector.
+        Raises PeerError if we lack that copy. Encoding a round again replaces our earlier copy of
+        that round.
         """
-        if held not in self._copies:
-            raise PeerError(f"it names round {held} of our vector, which it was never sent")
-        base = self._copies[held]
+        if base_round not in self._copies:
+            raise PeerError(f"it names round {base_round} of our vector, which it was never sent")
+        base = self._copies[base_round]
         payload = encode(values - base, wire, density or SPARSE_DENSITY)
-        arrived = decode_difference(payload, base, wire)
-        self._copies = {None: self._copies[None], held: base, number: arrived}
-        return payload, arrived
+        new_copy = decode_difference(payload, base, wire)
+        self._copies = {None: self._copies[None], base_round: base, round_number: new_copy}
+        return payload, new_copy
 
 
 def decode_difference(

@@ -3,9 +3,9 @@
     candidate = decay * error + outer gradient          sent = decode(encode(candidate))
     error    <- candidate - sent                        once a merge has taken the contribution
 
-This follows SparseLoCo (arXiv 2508.15706). A merge is cut to a sparse payload too, and the
-synchronizer rotates, so it remembers nothing. Each contributor therefore keeps its own part of the
-coordinates that were cut.
+This follows SparseLoCo (arXiv 2508.15706). The merged result is sparsified again, and the
+synchronizer keeps no error for that, because its role rotates among the members. Instead, `sent`
+counts only at the coordinates that the merge has kept, and the rest stays in the sender's error.
 
 With a lookahead b, the learner continues from anchor - b * error, and so does not learn again what
 is still on its way (step-ahead error feedback, arXiv 2008.05823). Its outer gradient then contains
@@ -35,5 +35,5 @@ def error_after(candidate: Vector, sent: Vector, merged: Vector) -> Vector:
 
 
 def subtract_merged(candidate: Vector, sent: SparsePiece, merged: SparsePiece) -> None:
-    """Turns `candidate` into `error_after`, if both payloads are sparse."""
+    """Computes `error_after` in place in `candidate`, from the pieces of two sparse payloads."""
     sent.within(merged.is_sent()).add_to(candidate, -1.0)

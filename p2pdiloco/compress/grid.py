@@ -2,12 +2,15 @@
 
 It keeps the same values as sparse.py, but has a digit for every value instead of a list of gaps.
 Coding then needs no indexing, only elementwise operations, which numpy runs many times faster.
+As in sparse.py, a piece consists of chunks, each with two magnitudes, its *levels*. A *key* is an
+integer that orders a chunk's values by magnitude (`keys_of`).
 
     levels    for each chunk, the low and the high magnitude as bf16
     symbols   a byte each: 25 a + 5 b + c, with one digit from each third of the piece
     digit     0: not sent   1: low   2: high   3: -low   4: -high
 
-The last third is filled up with zeros. The decoder uses only integers.
+The digits of a piece are cut into three equal thirds, and symbol i holds digit i of each. The last
+third is filled up with zeros. The decoder uses only integers.
 """
 
 from collections.abc import Iterator
@@ -79,7 +82,8 @@ class Digits:
     def dense(self) -> Vector:
         low = self.levels[:, :1]
         high = self.levels[:, 1:]
-        # These are the bit patterns of bf16, modulo 2^16.
+        # This builds the bits of bf16 without a branch, modulo 2^16. A nonzero digit starts at the
+        # high level, an odd digit turns that into the low level, and one above 2 sets the sign bit.
         halves = _times(self.digits != 0, high)
         halves += _times(self.digits & np.uint8(1), low - high)
         halves += _times(self.digits > 2, np.uint16(0x8000))
@@ -105,7 +109,7 @@ class Digits:
 
 @dataclass(frozen=True, slots=True)
 class Grid:
-    """A codec with the methods of `Sparse`."""
+    """The codec that writes a piece as levels and digits. It has the methods of `sparse.Sparse`."""
 
     code = 5
     is_coarse = True
@@ -159,6 +163,7 @@ def _largest(keys: Keys, density: float) -> Keys:
 
 
 def _is_largest(values: Vector, density: float) -> Mask:
+    """Returns where a value is among the share `density` of its chunk with the largest keys."""
     blocks = (keys_of(chunks) for _, chunks in as_chunks(values))
     return np.concatenate([(keys >= _largest(keys, density)[:, :1]).ravel() for keys in blocks])
 
@@ -169,7 +174,7 @@ def _quantize(chunks: Vector, density: float) -> tuple[Bytes, Bytes]:
     keys = keys_of(chunks)
     kept = _largest(keys, density)
     smallest_sent = np.maximum(kept[:, :1], _NORMAL_KEY_MIN)
-    # A key has more bits of its magnitude than a level has, so the values need not be looked up.
+    # The magnitudes are read from the keys, which is exact enough: a level has even fewer bits.
     magnitudes = kept & KEY_MAGNITUDE
     if kept[:, 0].min() < _NORMAL_KEY_MIN:
         magnitudes *= magnitudes >= _NORMAL_KEY_MIN
@@ -177,6 +182,7 @@ def _quantize(chunks: Vector, density: float) -> tuple[Bytes, Bytes]:
     rising = magnitudes.view(np.float32)
     check_finite(rising[:, -1])
     levels, smallest_high = fit_levels_quickly(rising)
+    # The digit is 2 * is_negative + 1 + is_high, or 0 for a value that is not sent.
     digits = is_negative + is_negative
     digits += np.uint8(1)
     digits += (keys >= smallest_high.view(np.int32)[:, None]).view(np.uint8)
@@ -185,6 +191,7 @@ def _quantize(chunks: Vector, density: float) -> tuple[Bytes, Bytes]:
 
 
 def _times(flags: Mask | Bytes, factor: Levels | np.uint16) -> npt.NDArray[np.uint16]:
+    """Returns `factor` where a flag is set, and 0 elsewhere."""
     product = flags.view(np.uint8).astype(np.uint16)
     product *= factor
     return product

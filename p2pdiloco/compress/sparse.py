@@ -1,12 +1,17 @@
 """The codec `sparse`: the largest values of each chunk, in 2 bits.
 
-As in SparseLoCo (arXiv 2508.15706), a value that is sent keeps its sign and gets one of two
-magnitudes, the *levels*, which are fitted to its chunk. The largest magnitudes get the high level,
-and the other nonzero ones the low level. Each level is the mean of its magnitudes.
+The codec packs one *piece* of a vector at a time (codec.py), and cuts that into *chunks* of 4,096
+values. As in SparseLoCo (arXiv 2508.15706), a value that is sent keeps its sign and gets one of two
+magnitudes, the *levels*, which are fitted to its chunk. A *split* of the sorted magnitudes gives
+the largest ones the high level, and the other nonzero ones the low level. Each level is the mean of
+its magnitudes. A packed piece has two parts:
 
     levels    for each chunk, the low and the high magnitude as bf16
     symbols   a byte each: gap << 2 | is_negative << 1 | is_high   skips `gap` <= 62 zeros, sets one
                            252                                     skips 63 zeros
+
+The last two bits of a symbol are the value's *code*. Values at the positions 3 and 70 thus take
+three symbols: a gap of 3 with the first code, 252, and a gap of 3 with the second code.
 
 Gaps are nearly geometric, so zstd's Huffman stage brings the symbols close to their entropy. They
 cannot express a repeated position, and the decoder needs neither the density nor any arithmetic on
@@ -38,6 +43,7 @@ DENSITY_MAX = 1 / 2
 
 _SKIPPED = 63
 _SKIP = _SKIPPED << 2
+"""The symbol that sets no value, and stands for `_SKIPPED` zeros."""
 
 KEY_MAGNITUDE = np.int32(0x7FFFF000)
 """The bits of a float32 that its key keeps; see `keys_of`."""
@@ -143,6 +149,8 @@ class Entries:
 
 @dataclass(frozen=True, slots=True)
 class Sparse:
+    """The `Quantizer` that writes a piece as levels and symbols."""
+
     code = 4
     is_coarse = True
 
@@ -170,7 +178,8 @@ class Sparse:
         """Works like `unpack`, but returns only the values that were sent, with their positions."""
         levels, positions, codes = _parse(packed, num_values)
         table = widen(np.concatenate([levels, levels | np.uint16(0x8000)], axis=1))
-        # The table has a row for each chunk, and a column for each code.
+        # The table has a row for each chunk, and a column for each code: low, high, -low, -high.
+        # `cells` has each value's flat index in it: the start of its chunk's row, plus its code.
         bounds = positions.searchsorted(CHUNK_VALUES * np.arange(len(table) + 1))
         rows = np.arange(0, table.size, 4, dtype=np.min_scalar_type(table.size))
         cells = rows.repeat(bounds[1:] - bounds[:-1]) + codes
@@ -239,7 +248,8 @@ def fit_levels(rising: Vector) -> Fit:
 def fit_levels_quickly(rising: Vector) -> Fit:
     """Works like `fit_levels`, but first tries only the splits between blocks of `_STRIDE`.
 
-    It then tries all splits in the two blocks beside the best one, and in that of the outliers.
+    It then tries all splits within three blocks: the two on either side of the best split so far,
+    and the block of the largest magnitudes, which holds any outliers.
     """
     num_chunks, width = rising.shape
     if width % _STRIDE:
@@ -255,7 +265,7 @@ def fit_levels_quickly(rising: Vector) -> Fit:
 
     chunks = np.arange(num_chunks)[:, None]
     tried = np.minimum(best[:, None] + np.arange(-1, 2), len(num_high) - 1)
-    tried[:, 0] = 0
+    tried[:, 0] = 0  # Blocks are numbered from the largest magnitudes down.
     falling = blocks[:, ::-1, ::-1][chunks, tried]
     sum_high = falling.cumsum(axis=2, dtype=np.float64) + (sums_through - sums)[chunks, tried, None]
     rows = (num_chunks, -1)
@@ -336,15 +346,16 @@ def _quantize(values: Vector, positions: Positions) -> tuple[Levels, Positions, 
 
 
 def _to_symbols(positions: Positions, codes: Bytes) -> Bytes:
+    """Returns a symbol for each value, preceded by as many `_SKIP` as its gap needs."""
     gaps = positions.astype(np.int32)
     gaps[1:] -= gaps[:-1] + 1
     skips = gaps // _SKIPPED
-    setting: Bytes = (gaps - skips * _SKIPPED).astype(np.uint8) * np.uint8(4) + codes
+    value_symbols: Bytes = (gaps - skips * _SKIPPED).astype(np.uint8) * np.uint8(4) + codes
     if not skips.any():
-        return setting
+        return value_symbols
     places = (skips + 1).cumsum() - 1
     symbols = np.full(places[-1] + 1, _SKIP, np.uint8)
-    symbols[places] = setting
+    symbols[places] = value_symbols
     return symbols
 
 
@@ -361,6 +372,7 @@ def _parse(packed: Bytes, num_values: int) -> tuple[Levels, Positions, Bytes]:
 
 
 def _from_symbols(symbols: Bytes) -> tuple[Positions, Bytes]:
+    """Reverses `_to_symbols`. Each symbol advances by its gap, and by 1 more if it sets a value."""
     if symbols.size and (symbols.max() > _SKIP or symbols[-1] == _SKIP):
         raise PayloadError("a sparse piece with an unknown symbol, or one that ends in a gap")
     is_value = symbols != _SKIP
@@ -375,6 +387,7 @@ def _from_symbols(symbols: Bytes) -> tuple[Positions, Bytes]:
 
 
 def _count_nonzero(rising: Vector) -> _Doubles | float:
+    """Counts the nonzero values of each sorted row. Without any zero, one number serves all."""
     width = float(rising.shape[1])
     if rising[:, 0].all():
         return width
