@@ -3,6 +3,9 @@
 The model that was current while progress went from s to t has the weight t^POWER - s^POWER. That is
 polynomial-decay averaging (Shamir and Zhang, 2013) with samples at uneven distances. Its horizon
 is a fixed share of the run so far, as arXiv 2602.03702 advises for runs without a known end.
+
+The average is kept for each fragment, and a *sample* is a state that has entered it. This module
+only decides when to take a sample and with which share. The caller averages the vectors.
 """
 
 from collections.abc import Sequence
@@ -97,6 +100,7 @@ class Average:
             return Average.of(position), 1.0
         if position.progress <= self.progress:
             return self, 0.0
+        # Weights are shares of progress^POWER, so the earlier samples' weight shrinks by `kept`.
         kept = (self.progress / position.progress) ** POWER
         weight = kept * self.weight + 1 - kept
         after = Average(

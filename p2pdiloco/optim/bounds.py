@@ -5,7 +5,11 @@ square root. So many steps justify a large norm, and a large norm justifies many
 are continuous functions of the norms, as long as those are positive. If members have learning rates
 of their own, each norm is first divided by the factor on its member's rates.
 
-The comparisons use medians, in which all keys of one member together count once, as one *voice*.
+A contribution's *length* is its norm, corrected for its density. One that is too long for its steps
+is scaled down, and one that claims too many steps for its length loses weight and counted tokens.
+
+The comparisons use medians. A member may run several nodes, each with its own key, and all of those
+together count once, as one *voice*.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -36,7 +40,8 @@ class Claim(Counters, Protocol):
     @property
     def member(self) -> int: ...
     @property
-    def rate(self) -> float: ...
+    def rate(self) -> float:
+        """The factor on the member's learning rates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,13 +134,25 @@ def voices_on(index: int, among: Iterable[int], parts: Sequence[Claim]) -> list[
 def _excess(
     steps: int, length: float, voices: Sequence[Sequence[tuple[int, float]]]
 ) -> Excess | None:
+    """Compares one contribution with the voices, which list the steps and lengths of others.
+
+    Against another contribution, n times its steps explain n times its length, and n times its
+    length explains n^2 times its steps. An n below 1 counts as 1.
+    """
+
     def usual(measure: Callable[[int, float], float]) -> float:
         return median_high(median_high(measure(*part) for part in voice) for voice in voices)
+
+    def explained_length(their_steps: int, their_length: float) -> float:
+        return their_length * max(1, steps / their_steps)
+
+    def explained_steps(their_steps: int, their_length: float) -> float:
+        return their_steps * max(1, length / their_length) ** 2
 
     if not voices:
         return None
     return Excess(
-        length / usual(lambda num, theirs: theirs * max(1, steps / num)),
-        steps / usual(lambda num, theirs: num * max(1, length / theirs) ** 2),
-        length / usual(lambda _, theirs: theirs),
+        length / usual(explained_length),
+        steps / usual(explained_steps),
+        length / usual(lambda _, their_length: their_length),
     )

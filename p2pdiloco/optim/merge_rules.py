@@ -64,10 +64,14 @@ def normalized(
 
 
 def factors_of(shares: Sequence[float]) -> list[float]:
-    """Returns the factor of each outer gradient, given weights that sum to 1."""
-    even = math.fsum(share * share for share in shares)
-    blend = (GAIN_MAX - 1) / (max(GAIN_MAX, even * len(shares)) - 1)
-    return [share + blend * (even - share) for share in shares]
+    """Returns each outer gradient's factor under `normalized`, given weights that sum to 1.
+
+    All get the same factor, unless those would sum to more than `GAIN_MAX`. Each factor then goes
+    only so far from its weight towards that common one that they sum to `GAIN_MAX`.
+    """
+    common = math.fsum(share * share for share in shares)
+    blend = (GAIN_MAX - 1) / (max(GAIN_MAX, common * len(shares)) - 1)
+    return [share + blend * (common - share) for share in shares]
 
 
 def rda(deltas: Sequence[Sliceable], shares: Sequence[float], slot: TensorSlot) -> Iterable[Vector]:

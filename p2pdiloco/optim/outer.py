@@ -70,11 +70,12 @@ class OuterStep:
         Long periods keep the usual step: these formulas would enlarge it, although an outer
         gradient does not grow as its period does.
         """
+        # This is h / H in eighths, rounded to the nearest in integer arithmetic.
         parts = max(1, (2 * PARTS * period_steps + inner_steps) // (2 * inner_steps))
         if parts >= PARTS or momentum == 0.0:
             return cls.usual(learning_rate, momentum)
         root = sqrt(sqrt(sqrt(momentum)))
-        decay = 1.0
+        decay = 1.0  # This becomes mu_h.
         for _ in range(parts):
             decay *= root
         ratio = decay / momentum

@@ -1,6 +1,8 @@
-"""Walks large vectors piece by piece, so that their owner can page them out.
+"""Allocates large vectors, and walks them piece by piece so that few pieces stay in memory.
 
-The library allocates plain memory. The daemon's `storage.scratch` backs buffers with files.
+The `Allocator` here gives plain memory. That of the daemon's `storage.scratch` may give a *paged*
+buffer, which is backed by a file. `pieces` drops each part of such a buffer from memory after use,
+and from then on that part may be read but not written.
 """
 
 from collections.abc import Iterable, Iterator
@@ -76,9 +78,10 @@ def pieces[T: np.generic](values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
     for start in range(0, values.size, size):
         yield_point()
         yield values[start : start + size]
-        if releases:  # A block may lie across two pieces.
+        if releases:
+            # A buffer releases only whole blocks, and one may reach back into the previous piece.
             release(values[max(0, start - size) : start + size])
-    release(values)  # a page fault maps the pages around it too
+    release(values)  # A page fault may have brought released neighbours back.
 
 
 def is_paged(values: npt.NDArray[Any]) -> bool:

@@ -1,6 +1,12 @@
 """Finds evidence of faults by comparing the contributions of a round.
 
-An inconclusive test produces no finding. See docs/explanation/security.md.
+There are three tests. `size_findings` compares lengths and claimed steps, as `bounds.py` measures
+them. `direction_findings` compares directions by their cosines, and `Responses` compares how the
+contributions have changed since an earlier round. In the last two, a member's *agreement* is its
+median cosine with the *voices*, which are the other members, each counted once (`voices_on`).
+
+A `Finding` with a positive weight is evidence against a peer, and one with a negative weight is
+evidence in its favor. An inconclusive test produces none. See docs/explanation/security.md.
 """
 
 import math
@@ -52,8 +58,9 @@ RESPONSE_VERSIONS = 16
 """Changes are taken over at least this many versions, once that many have passed. Over fewer
 versions, noise dominates."""
 SKETCH_VALUES = 1 << 16
-"""The length of a sketch. At this length a chance cosine stays near `COSINE_MIN`, and a fragment's
-sketches take 16 MiB for 64 contributors."""
+"""The length of a *sketch*, a short vector that stands for a contribution in later comparisons. At
+this length a chance cosine stays near `COSINE_MIN`, and a fragment's sketches take 16 MiB for 64
+contributors."""
 
 _Matrix = npt.NDArray[np.float64]
 _Sketch = npt.NDArray[np.float16]
@@ -128,7 +135,11 @@ class Responses:
         return findings
 
     def _sketches(self, deltas: Sequence[EncodedVector]) -> Iterator[_Sketch]:
-        """Yields a sketch of each contribution: a fixed sample, folded and scaled to norm 1."""
+        """Yields a sketch of each contribution, with a norm of 1.
+
+        A sketch is the sum of some slices, each with a random sign. Every call draws the same
+        slices and signs, so that the sketches of different rounds can be compared.
+        """
         rng = Random(self._seed)
         sums = np.zeros((len(deltas), min(SKETCH_VALUES, deltas[0].shape[0])))
         for rows in _sampled(deltas, rng):
@@ -166,6 +177,8 @@ def _agreements(
     significance = cosines / max(COSINE_MIN, DEVIATIONS_MIN / math.sqrt(num_values))
     overlap = np.array([size.density for size in sizes]) ** 0.25  # sparser payloads agree less
     corrected = cosines / np.outer(overlap, overlap)
+    # A cosine with itself is 0 if the sample has only zeros. Such a contribution is no reference
+    # for others, and is judged only if it is zero outside the sample too.
     present = [i for i in range(len(parts)) if cosines[i, i]]
     zeros = [i for i, size in enumerate(sizes) if not (size.norm or cosines[i, i])]
     for i in present + zeros:
@@ -184,11 +197,13 @@ def _agreement(matrix: _Matrix, index: int, voices: Sequence[list[int]]) -> _Agr
 
 def _by_voice(rows: _Matrix, voices: Sequence[list[int]]) -> _Matrix:
     """Returns one row for each voice: the median of the rows of that voice's contributions."""
-    return np.array([np.median(rows[v], axis=0) if v[1:] else rows[v[0]] for v in voices])
+    return np.array([np.median(rows[v], axis=0) if len(v) > 1 else rows[v[0]] for v in voices])
 
 
 def _judge(peer: PeerId, excess: Excess) -> Iterator[Finding]:
-    # In the warm-up a fast member also has the higher learning rate, so its steps count twice.
+    """Yields the findings on whether a contribution is oversized, and its claim inflated."""
+    # `speedup` is about how many times the others' steps this member has taken. In the warm-up, a
+    # faster member also has a higher learning rate, so its length may grow by that factor again.
     speedup = excess.plain_length / excess.length if excess.length else 1.0
     if excess.length > OVERSIZED_AT * speedup:
         yield Finding(peer, "oversized", EVIDENCE)

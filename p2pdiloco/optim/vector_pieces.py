@@ -1,4 +1,4 @@
-"""Piecewise arithmetic on vectors, which keeps large ones out of memory."""
+"""The replica's arithmetic on vectors, one codec-sized piece at a time to save memory."""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -18,14 +18,16 @@ def candidates(
 ) -> Iterator[Vector]:
     """Yields the pieces of the outer gradient plus the decayed error buffer, if there is one.
 
-    Their norms are appended to `lengths`, while they are in the cache.
+    Each piece's norm is appended to `lengths` before the piece is yielded, which saves a second
+    pass over the vector. The list is complete only once the iterator is exhausted.
     """
     pairs = zip(repeat(None), deltas) if error is None else zip(error, deltas, strict=True)
-    for rest, delta in pairs:
+    for error_piece, delta in pairs:
         with np.errstate(over="ignore", invalid="ignore"):
-            candidate = delta if rest is None else candidate_of(rest, delta, decay)
+            candidate = delta if error_piece is None else candidate_of(error_piece, delta, decay)
         length = _quick_norm(candidate)
-        # No digest guards the buffer, and a damaged piece must not block every later contribution.
+        # The error buffer has no digest, so it may be damaged. A piece that is not finite is left
+        # out, or it would block every later contribution.
         if not math.isfinite(length):
             candidate = delta
             length = _quick_norm(delta)
