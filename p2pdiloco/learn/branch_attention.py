@@ -1,9 +1,12 @@
 """Attention for prefix trees on a GPU, in one causal call for each branch and without a mask.
 
-With a mask, torch computes every pair of a row, and cannot use FlashAttention. Here, each sequence
-adds one branch to its tree, which later forks cut into segments. A branch attends to all its
-ancestors, and causally to itself. That is `causal_lower_right`, which both FlashAttention and the
-memory-efficient kernel compute without a mask.
+With a mask, torch computes every pair of a row, and cannot use FlashAttention. Here, a *branch* is
+the tokens that one sequence adds to its tree, and a *segment* is a run of tokens between two forks.
+The sequences "a b c" and "a b d" give the row "a b c d", with the segments "a b", "c" and "d", and
+the branches "a b c" and "d". The queries of "d" get the keys of the segments on its path: "a b d".
+
+A branch thus attends to all its ancestors, and causally to itself. That is `causal_lower_right`,
+which both FlashAttention and the memory-efficient kernel compute without a mask.
 
 Shapes: B rows, S nodes, H heads of queries, G heads of keys, D values in a head, and in a branch Q
 queries and K keys.
@@ -46,8 +49,9 @@ class Branches(NamedTuple):
 
     segment_lengths: list[int]
     lengths: list[int]
+    """The number of tokens in each branch."""
     paths: list[list[int]]
-    """The segments from the root to each branch's leaf."""
+    """The indices of the segments from the root to each branch's leaf."""
 
 
 def is_supported(model: PreTrainedModel) -> bool:
@@ -88,7 +92,10 @@ def applied(model: PreTrainedModel, call_pairs: int = CALL_PAIRS) -> Iterator[No
 
 
 def find_branches(model: torch.nn.Module, trees: Sequence[Nodes], width: int) -> Branches | None:
-    """Returns the branches of trees that are padded to `width`, or None if they take a mask."""
+    """Returns the branches of trees that are padded to `width`, or None if they take a mask.
+
+    They take a mask outside of `applied`, and where that costs less than a call for each branch.
+    """
     num_calls = sum(len(tree.paths) for tree in trees)
     if model not in _CALL_PAIRS or not is_cheaper(num_calls, len(trees), width, _CALL_PAIRS[model]):
         return None
@@ -97,7 +104,7 @@ def find_branches(model: torch.nn.Module, trees: Sequence[Nodes], width: int) ->
         ends_bs[index, : len(tree.ends)] = tree.ends
         ends_bs[index] += index * width
     ends = ends_bs.ravel()
-    # The nodes of a segment have the same last descendant.
+    # `ends` has the index after each node's last descendant, which the nodes of a segment share.
     starts = np.flatnonzero(np.diff(ends, prepend=0)).tolist()
     branches = Branches([], [], [])
     path: list[int] = []

@@ -7,6 +7,9 @@ as Liger does (arXiv 2410.10989), so no product is computed twice.
 half as much again as the head's products, because each tensor of their size is fresh memory that no
 cache holds. Running sums replace the softmax, as in FlashAttention (arXiv 2205.14135).
 
+Both need a `Head`, which `head_of` finds by a probe. A head is *streamable* if it suits
+`score_targets`, and a *sweep* is one run of that function over all blocks of the vocabulary.
+
 Shapes: N targets, H hidden, V vocabulary, K tokens in a block of the vocabulary.
 """
 
@@ -126,7 +129,8 @@ def _probe(model: PreTrainedModel, layer: torch.nn.Module) -> Head | None:
     """Finds the head's scale and cap, by replacing the layer's output and reading the logits.
 
     The config cannot tell them, because the keys differ between architectures, and some values are
-    constants in the code. Returns None if a `Head` does not reproduce the logits.
+    constants in the code. The logit for `_TINY` shows the scale, and that for `_HUGE` the cap. The
+    other outputs are a ramp, and the result is None unless a `Head` reproduces all their logits.
     """
     injected: list[Tensor] = []
 
@@ -138,8 +142,9 @@ def _probe(model: PreTrainedModel, layer: torch.nn.Module) -> Head | None:
         return injected[-1].clone()
 
     tokens = torch.zeros(1, PROBE_TOKENS, dtype=torch.long, device=model.device)
-    uncached = torch.autocast(model.device.type, enabled=False)  # older torch would keep the casts
-    with eval_mode(model), uncached, layer.register_forward_hook(replace):
+    # In older versions of torch, autocast would keep the weights that it has cast in this pass.
+    no_autocast = torch.autocast(model.device.type, enabled=False)
+    with eval_mode(model), no_autocast, layer.register_forward_hook(replace):
         logits = model(input_ids=tokens, use_cache=False).logits.float()
     if [each.shape[:-1] for each in injected] != [tokens.shape]:
         return None
@@ -178,7 +183,10 @@ class _Differentiated(torch.autograd.Function):
 
 
 class _Sweep(torch.nn.Module):
-    """Scores one chunk of targets. It is a module because a learner's heartbeat watches those."""
+    """Scores one chunk of targets.
+
+    It is a module because a learner shows that it is not hung by its calls of modules.
+    """
 
     def __init__(self, head: Head) -> None:
         super().__init__()

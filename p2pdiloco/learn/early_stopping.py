@@ -2,6 +2,9 @@
 
 Both go by the paired differences of the examples' losses. Those are missing for RL and for a task
 that reports only a mean. Only the means are then compared.
+
+`best` is the evaluation with the lowest loss so far, and `last` the newest. A run's *patience* is
+the number of evaluations without an improvement after which it stops.
 """
 
 import math
@@ -49,9 +52,9 @@ def swing_of_one_example(num_examples: int) -> float:
 
 
 def is_contender(best: Evaluated, last: Evaluated) -> bool:
-    """Returns whether the best model's lead on the curve is worth testing on a larger sample.
+    """Returns whether the best model's lead is worth testing on a larger sample.
 
-    The last points of a curve are nearly one model, so one of them often leads by a hair.
+    A run's last evaluations are of nearly the same model, so an earlier one often leads slightly.
     """
     return last.loss - best.loss > NEGLIGIBLE_NATS
 
@@ -76,8 +79,8 @@ def is_clearly_better(best: Evaluated, last: Evaluated, num_candidates: int = 1)
 def may_have_improved(best: Evaluated, last: Evaluated, num_candidates: int = 1) -> bool:
     """Returns whether the sample leaves open that the last model is better than the best.
 
-    Such an evaluation uses up no patience. One on a plateau does, since it rules out all but a
-    negligible gain. The best model was the lowest of `num_candidates` when it was chosen.
+    Such an evaluation does not count against the patience. One on a plateau does, since it rules
+    out all but a negligible gain. The best model was chosen among `num_candidates`.
     """
     if last.loss < best.loss:
         return True
@@ -104,6 +107,7 @@ def evaluations_since(best_tokens: int, evaluated_at: Iterable[int], end_tokens:
 def _error_rate(num_candidates: int) -> float:
     """Divides the error rate among the candidates (Bonferroni), since the lowest is partly luck.
 
-    Neighbours on a dense curve are nearly one model, so no more than `COUNTED_MAX` count.
+    Evaluations that lie close together are of nearly the same model, so at most `COUNTED_MAX` count
+    as candidates.
     """
     return ERROR_RATE / min(max(1, num_candidates), COUNTED_MAX)

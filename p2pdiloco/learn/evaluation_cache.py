@@ -1,8 +1,11 @@
 """Remembers how models did on held-out examples, so that each is evaluated once per model.
 
-Every sample is the first of the held-out examples. A smaller sample of a known model therefore
-costs nothing, and a larger one only its further examples. Those are evaluated in pieces, after each
-of which the caller can count and save the results.
+A sample of size n always consists of the first n held-out examples. A smaller sample of a known
+model therefore costs nothing, and a larger one only its further examples. Those are evaluated in
+pieces, after each of which `on_progress` can count and save the results.
+
+    with cache.of_model(digest):
+        losses = cache.complete(sample, evaluate)  # Only the block's first call uses the cache.
 """
 
 import math
@@ -13,7 +16,8 @@ from typing import Any
 from pydantic import TypeAdapter
 
 MODELS_MAX = 16
-"""This covers the base and the whole curve of a short run, where a repetition matters most."""
+"""The most models whose results are kept. That covers the base and all evaluations of a short run,
+in which repeating one would cost the largest share of the time."""
 PIECES_MAX = 32
 """A sample has at most this many pieces, because examples share passes only within a piece."""
 
@@ -25,15 +29,15 @@ class EvaluationCache:
         self.was_reused = False
         """Whether the last `of_model` block has skipped any example."""
         self.by_digest: dict[str, list[Any]] = {}
-        """The results, which JSON can hold."""
+        """Each model's results, in the order of the examples. They can be written as JSON."""
         self.on_progress: Callable[[int, int, bool], object] = lambda *_: None
-        """Is called with the examples that are known, all those of the sample, and whether some
-        have just been evaluated."""
+        """A callback for the number of known results, the size of the sample, and whether some
+        results are new."""
         self._digest = ""
         self._piece_size_min = 1
 
     def restore(self, by_digest: Mapping[str, list[Any]]) -> None:
-        """Takes the results of an earlier cache, after their way through JSON."""
+        """Adds the `by_digest` of an earlier cache, as it was read from JSON."""
         for digest, results in by_digest.items():
             self._keep(digest, results)
 
@@ -76,7 +80,7 @@ class EvaluationCache:
         return known
 
     def _keep(self, digest: str, results: list[Any]) -> None:
-        """Stores the results, if need be in place of the oldest that are cheapest to repeat."""
+        """Stores a model's results. A full cache drops the oldest of those with the fewest."""
         kept = self.by_digest
         if digest not in kept and len(kept) == MODELS_MAX:
             del kept[min(kept, key=lambda each: len(kept[each]))]

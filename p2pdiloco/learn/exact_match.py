@@ -2,6 +2,9 @@
 
 Greedy decoding writes an answer if and only if each of its tokens is the likeliest after those
 before it, so nothing needs to be generated.
+
+An example, such as a chat, may consist of several sequences, which are `Example`s too. Each is
+graded by itself, in a prefix tree if the model takes those and otherwise in a padded row.
 """
 
 from collections.abc import Callable, Sequence
@@ -140,5 +143,6 @@ def _scores_from_logits(
     hooked = head.layer if head else model
     with hooked.register_forward_hook(record):
         losses, _ = mean_losses(model, batch, counts)
-    # A chunked head first sees one position that is not part of the loss.
+    # If `mean_losses` takes the targets in chunks, the hook first records one extra position, from
+    # the model's own call of its head. The slice drops that.
     return losses, torch.cat(likeliest)[-num_targets:] == batch.targets_n

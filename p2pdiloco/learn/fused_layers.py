@@ -116,9 +116,10 @@ class LoraGroup:
         is_autocast = torch.is_autocast_enabled(device_type)
         dtype = torch.get_autocast_dtype(device_type) if is_autocast else matrices[0].dtype
         projections = [_Projection.of(layer, self._adapter, dtype) for layer in self._layers]
-        # A GPU is short of bandwidth, so the adapters add into the outputs of a 4-bit base. But a
-        # lone projection may end a checkpointed layer, which is not repeated beyond its last saved
-        # tensor. Its base therefore comes last.
+        # A base without `weight_oi`, such as one in 4 bits, computes its own output. On a GPU it
+        # does so first, and `_Products` adds the adapter in place, which saves bandwidth. On a
+        # CPU it does so last, and also in a group of one. That layer may end a checkpointed block,
+        # whose recomputation stops at the last saved tensor, and so skips the base.
         adds_in_place = len(self._layers) > 1 and not layer_input.is_cpu
         bases = [
             layer.base_layer(layer_input)
@@ -196,9 +197,12 @@ class _Projection:
 class _Products(torch.autograd.Function):
     """Computes x W' + b + scale x A' B' for each projection, where ' is the transpose.
 
-    `tensors` holds each projection's x W' + b if that is known, or else None, then all A matrices,
-    and then all B matrices. A known value is overwritten. Each product is written into a whole
-    tensor, since some releases of torch for a Mac get a product into a slice wrong.
+    For n projections, `tensors` has 3 n entries, and `backward` returns their gradients in the same
+    order: each x W' + b that is already computed (or else None), all A matrices, and all B
+    matrices. A given x W' + b is overwritten with the output. `low` is x A', the input of B.
+
+    Each product is written into a whole tensor, since some releases of torch for a Mac compute a
+    wrong result when they write into a slice.
     """
 
     @staticmethod
@@ -226,7 +230,8 @@ class _Products(torch.autograd.Function):
             if projection.bias_o is not None:
                 output_no.add_(projection.bias_o)
             outputs.append(output_o)
-        # The memory plan has room for what autograd keeps: autocast's copies, but no others.
+        # The memory plan allows for a copy of the A matrices only under autocast. Without a cast,
+        # the originals are therefore saved, and the backward pass joins them again.
         kept_a = all_a if a_ri.dtype == all_a[0].dtype else [a_ri]
         kept_input = input_ni if all_a[0].requires_grad else None
         context.save_for_backward(kept_input, low_nr, *all_b, *kept_a)
@@ -362,6 +367,7 @@ class _Norm(torch.autograd.Function):
         values_h, gain_h, factor = context.saved_tensors
         unit_h = values_h * factor
         grad_unit_h = gradients[0] * gain_h
+        # Normalizing removes the gradient's component along x, and keeps the part across it.
         along = (grad_unit_h * unit_h).mean(-1, keepdim=True)
         across_h = torch.addcmul(grad_unit_h, unit_h, along, value=-1, out=unit_h)
         return _product_like(values_h, across_h, factor), None, None

@@ -187,8 +187,8 @@ class FittedLoop(LocalModel):
     def _regrow(self) -> None:
         """Undoes the last `_shrink` after a while, since another program may have freed its memory.
 
-        Each replica decides for itself, as its passes need no other rank. A sharded model never
-        shrinks.
+        A rank with a whole copy of the model decides for itself, as its passes need no other rank.
+        A sharded model never shrinks.
         """
         self._steps_at_fit += 1
         if self._larger_fits and self._steps_at_fit >= self._regrowth_steps:
@@ -362,8 +362,8 @@ class InnerLoop(MicroBatchLoop[Row]):
         as they are.
         """
         pass_tokens = max((each.num_tokens for each in self._budgets if each), default=0)
-        has_room = self.fit.micro_batch_size > 1 or prefix_tokens < pass_tokens
-        shares_prefix = bool(prefix_tokens and has_room and self._layout.trees)
+        has_room_for_tree = self.fit.micro_batch_size > 1 or prefix_tokens < pass_tokens
+        shares_prefix = bool(prefix_tokens and has_room_for_tree and self._layout.trees)
         takes_more_rows = pass_tokens and (shares_prefix or self._traits.kind != "cpu")
         # If each example takes a pass of its own anyway, a larger batch saves nothing.
         if self.fit.micro_batch_size == 1 and not takes_more_rows:
@@ -406,13 +406,15 @@ class InnerLoop(MicroBatchLoop[Row]):
         rows = super()._draw()
         if not (self._objective.packs_rows and self.shortcuts.packing):
             return rows
+        # The rows are sorted longest first, so each count below marks where a group of them ends.
         widths = list(map(self._layout.width, rows))
         is_gpu = self._traits.kind != "cpu"
         num_unpacked = sum(is_gpu and width > PACKED_TOKENS_MAX for width in widths)
         packed = list(rows[:num_unpacked])
         examples = [example for (example,) in rows[num_unpacked:]]
         budget = self._planned.budget
-        # Short examples must not be packed into rows beyond the budget.
+        # A packed row is as wide as its group's longest example. Those that exceed the budget are
+        # therefore packed apart, so that the rows of the others stay within it.
         num_long = sum(not budget.num_rows(each) for each in widths[num_unpacked:]) if budget else 0
         for group in (examples[:num_long], examples[num_long:]):
             if group:
@@ -446,7 +448,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         """Yields this rank's passes, as the layout plans them.
 
         If the fit has a token budget, only the passes that exceed it use gradient checkpointing.
-        Likewise, only those that exceed its resident budget are offloaded.
+        Likewise, only those that exceed its `resident_budget` offload their activations to RAM.
         """
         has_budget = any(self._budgets)
         # With a budget, the rank gets all its rows at once, and the layout cuts them into passes.

@@ -10,7 +10,10 @@ pair of tokens in a row, a wide tree costs more than it saves. The examples then
 narrower trees.
 
 A checkpointed pass has a budget of its own, which is many times larger. If the learner offloads
-activations, a third budget says up to which size such a pass can do without that.
+activations to RAM, a checkpointed pass within the *resident* budget keeps them on the device.
+
+`Layout.passes` first cuts the rows into plain passes. It then tries trees of ever smaller widths,
+and keeps the plan that the cost model in `TreeRules` finds cheapest.
 """
 
 import math
@@ -69,12 +72,13 @@ class Pass:
     is_beyond_budget: bool = False
     """Whether the pass exceeds the token budget, and so is checkpointed if the fit allows that."""
     mean_depth: float | None = None
-    """If the rows are trees, about how many ancestors a node has."""
+    """If the rows are trees, about how many ancestors a node has; None for plain rows."""
     is_offloaded: bool = False
     """Whether the pass is checkpointed, and exceeds a resident budget."""
 
     def fits(self, budget: TokenBudget) -> bool:
-        num_fitting = budget.num_rows if self.mean_depth is None else budget.num_trees
+        is_plain = self.mean_depth is None
+        num_fitting = budget.num_rows if is_plain else budget.num_trees
         return len(self.rows) <= num_fitting(self.width)
 
 
@@ -217,8 +221,9 @@ class Layout:
     def _within_own_size(self, plain: Pass) -> list[Pass]:
         """Replaces a pass with a pass of trees, if that is cheaper and takes no more memory.
 
-        No memory plan gives the cost of a pair of tokens here, so we assume twice its share of the
-        time, as in eager attention.
+        The plain pass's own size serves as the budget. That lacks a measured `pair_share`, so a
+        pair of tokens is assumed to take twice as large a share of the memory as of the time, as it
+        does in eager attention.
         """
         if self.trees is None:
             return [plain]

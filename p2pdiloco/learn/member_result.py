@@ -12,8 +12,9 @@ from p2pdiloco.protocol.wire import Head
 LOSS_FALL_MIN = 0.05
 """Data counts as hardly learnt if its loss has fallen by less than this share."""
 ACCURACY_RATIO_MIN = 0.5
-"""It also does if its accuracy is below this share of another member's. The loss can miss that,
-because it falls by more than half once the model has learnt the form of the answers from others."""
+"""Data also counts as hardly learnt if its accuracy is below this share of another member's. The
+loss can miss that, because it falls by more than half once the model has learnt the form of the
+answers from other members."""
 
 
 class Scores(BaseModel, frozen=True):
@@ -52,7 +53,7 @@ class MemberResult(BaseModel, frozen=True):
 
 
 def model_tag(heads: Iterable[Head]) -> int:
-    """Returns a checksum that tells the ends of a run apart, if it is extended or rolled back."""
+    """Returns a checksum of a final model. A run that is extended or rolled back has several."""
     return zlib.crc32(" ".join(head.digest for head in heads).encode())
 
 

@@ -35,7 +35,8 @@ _GPU_BATCH_VALUES_MAX = 1 << 24
 """The most values in a batch of matrices on a GPU. Its temporary tensors take up to 0.3 GB."""
 
 _REPORT_PROGRESS = torch.nn.Identity()
-"""A learner's heartbeat watches modules, and a CPU may take minutes for a large model's updates."""
+"""A learner shows that it is not hung by its calls of modules. A CPU may take minutes for a large
+model's updates, so each batch of them passes through this one."""
 
 
 def make_muon(matrices: Sequence[Tensor], spec: InnerSpec) -> torch.optim.Optimizer:

@@ -211,7 +211,7 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
     ignore the positions. The gradient shows such a leak exactly, in any precision and however small
     the weights are. All ranks of a sharded model must call this together.
     """
-    if is_recurrent(model):  # Probing it would take the memory of whole chunks.
+    if is_recurrent(model):  # It is not probed, as it pads even a few tokens to a large chunk.
         return SEES_OTHERS
     half = PROBE_TOKENS // 2
     size = num_embeddings(model)

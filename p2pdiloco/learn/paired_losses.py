@@ -3,6 +3,9 @@
 Examples differ far more from each other than two models of one run do. The difference on each
 example cancels that, so a few examples can tell the models apart. The intervals cover the luck of
 the examples, and not that of the training.
+
+`paired_difference` compares losses. The module also has the intervals that reports show for a loss,
+an accuracy and their changes, and the test of whether a model has forgotten how to chat.
 """
 
 import math
@@ -16,15 +19,16 @@ TOKEN_DEVIATION = 2.0
 """The standard deviation that is then assumed for each token's difference, in nats. It is cautious:
 about what a token's loss rises when a right prediction turns into a wrong one."""
 EXAMPLE_DEVIATION = 0.05
-"""The one that is assumed for the part that an example's tokens share, such as their topic."""
+"""The standard deviation that is then assumed for the part of the difference that all tokens of an
+example share, such as that of their topic."""
 
 ERROR_RATE = 0.05
 """How often the luck of a sample may make two equal models look different."""
 _Z = NormalDist().inv_cdf(1 - ERROR_RATE / 2)
 
 FORGOTTEN_NATS = 2.0
-"""The least rise that counts as forgetting. An ordinary opening is then seven times less likely.
-It is a ratio of probabilities, and so does not depend on how low the base's own loss is."""
+"""The least rise in loss that counts as forgetting. The first token of an ordinary answer is then
+seven times less likely. That is a ratio, and so does not depend on how low the base's loss is."""
 
 
 class ExampleLoss(NamedTuple):
@@ -141,6 +145,7 @@ def is_clear_gain(num_gained: int, num_lost: int) -> bool:
 
 def loss_of(examples: Sequence[ExampleLoss]) -> Estimate:
     """Returns the loss per token. Examples count as independent, and their tokens do not."""
+    # A loss is its own rise above a model with a loss of 0.
     loss = loss_rise(examples, [ExampleLoss(0.0, each.weight) for each in examples])
     assert loss
     return loss._replace(low=max(0.0, loss.low))
@@ -156,7 +161,7 @@ def loss_rise(later: Sequence[ExampleLoss], earlier: Sequence[ExampleLoss]) -> E
 
 
 class Forgetting(NamedTuple):
-    """The loss on the general chats before and after training, in nats."""
+    """The loss on general chats, which are outside the run's data, before and after training."""
 
     before: float
     after: float

@@ -78,7 +78,7 @@ class _Group(Parallelism):
         self._size = dist.get_world_size()
 
     def all_have(self, value: int) -> bool:
-        extremes = torch.tensor([value, -value])
+        extremes = torch.tensor([value, -value])  # One reduction gives the maximum and the minimum.
         dist.all_reduce(extremes, dist.ReduceOp.MAX)
         return bool(extremes[0] == -extremes[1])
 
@@ -122,8 +122,8 @@ class Shards(_Group):
         """Yields this rank's micro-batches, each with a factor for its loss.
 
         Every pass gathers weights from all ranks, so a rank with fewer examples adds a pass with a
-        factor of 0. The usual factor turns FSDP's mean over the ranks into a sum. The ranks
-        wait for each other in every pass, so they take the examples in turn, whatever their cost.
+        factor of 0. A real pass has the number of ranks as its factor, which turns FSDP's mean over
+        the ranks into a sum. The ranks wait for each other in every pass, so `cost` is ignored.
         """
         own = [part for part, _ in super().micro_batches(examples, size)]
         num_passes = math.ceil(len(examples) / (self._size * size))

@@ -3,7 +3,12 @@
 A tree is one row of a batch. Each of its nodes is a token at the position that it has in its
 sequences, and attends to its ancestors only. A node therefore has the same activations as in each
 separate sequence, and its gradient is the sum over those sequences. Sequences that have nothing in
-common lie side by side.
+common lie side by side. The sequences "a b c" and "a b d" give these `Nodes`:
+
+    tokens     a b c d
+    positions  0 1 2 2
+    ends       4 4 3 4     so node j is visible to the nodes from j to ends[j] - 1
+    counts     2 2 1 1
 
 A shared node counts once for each of its sequences in a balancing loss. With dropout, the sequences
 share the dropout of their prefix.

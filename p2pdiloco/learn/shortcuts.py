@@ -263,7 +263,7 @@ def _probe_trees(model: PreTrainedModel) -> str | None:
 
     In particular, its gradient with respect to the other branch must be zero, in any precision.
     """
-    if is_recurrent(model):  # Probing it would take the memory of whole chunks.
+    if is_recurrent(model):  # It is not probed, as it pads even a few tokens to a large chunk.
         return SEES_OTHERS
     other, example = _branches(model)
     plain = _ProbePass.of(model, [example], ())
@@ -300,8 +300,9 @@ def _ignores_positions(model: PreTrainedModel, tree: Tree, logits_nv: Tensor) ->
 
 
 def _keep_checkpointing(model: PreTrainedModel) -> None:
-    """Makes checkpointed layers stay so within `eval_mode`, and leaves their parts' dropout off.
+    """Keeps gradient checkpointing on within `eval_mode`, without turning dropout back on.
 
+    transformers checkpoints a layer only if its `training` is set, so this sets that flag alone.
     A recurrent layer pads a probe's few tokens to a whole chunk, which may not fit otherwise.
     """
     for layer in model.modules():
