@@ -2,7 +2,8 @@
 
 LoRA leaves a layer's weight frozen, and adds the product of two small matrices, A and B, to it. The
 layers that `adapter.targets` names get such a pair, or by default the linear layers and the
-experts, whose matrices are stacked in one tensor for each layer.
+experts, whose matrices are stacked in one tensor for each layer. A language model's *ends* are its
+embedding and its output head, which get a pair only if the targets name them.
 
 The swarm's merges average the A and B matrices separately. When all members start from the same
 values, the error of that is the covariance of their changes, which is of second order if there are
@@ -62,8 +63,9 @@ def add_adapter(
     """Adds an adapter of float32 matrices to `model` in place. Returns peft's wrapper of the model.
 
     The wrapper saves or merges the adapter. `head` names the top-level modules of a classifier,
-    which are trained in full. `trained` is the layout of a signed run. It decides on the default
-    targets and on the ranks of experts, since a node's peft may choose otherwise than the owner's.
+    which are trained in full. `trained` has the shapes of the tensors that a signed run trains. It
+    decides on the default targets and on the ranks of experts, since a node's version of peft may
+    choose otherwise than the owner's.
     """
     from peft import LoraConfig, get_peft_model  # Imported late, as it takes a second.
 
@@ -73,10 +75,10 @@ def add_adapter(
         targets = _Targets(_layers_below(model, head))
     else:
         targets = _default_targets(model, spec, trained or ())
-    is_spelt_out = bool(targets.stacks)
-    if is_spelt_out:
+    adapts_experts = bool(targets.stacks)
+    if adapts_experts:
         targets = _spelt_out(model, targets)
-    ranks = _parameter_ranks(model, targets.stacks, trained) if is_spelt_out and trained else {}
+    ranks = _parameter_ranks(model, targets.stacks, trained) if adapts_experts and trained else {}
     other_ranks = {re.escape(name): rank for name, rank in ranks.items() if rank != spec.rank}
     alpha = int(spec.alpha) if spec.alpha.is_integer() else spec.alpha
     if not head and adapts_an_end(model, spec):
@@ -109,7 +111,7 @@ def add_adapter(
     saved = adapted.active_peft_config
     saved.exclude_modules = _pattern([*targets.excluded, *dropped_towers(model)])
     lists_default_layers = not (head or spec.targets or isinstance(targets.modules, str))
-    if is_spelt_out or lists_default_layers:
+    if adapts_experts or lists_default_layers:
         saved.target_modules = set(targets.modules)
     for matrix in a_matrices(model).values():
         matrix.requires_grad_(not spec.freeze_a)

@@ -1,9 +1,13 @@
 """The model that members build in their own scripts, which can be any `nn.Module`.
 
-`ModuleState` names its tensors. The owner's file (`model.module` in the spec) is safetensors, with
-a `ModuleLayout` as metadata. The run carries that layout and the small fixed tensors. Of a large
-fixed tensor, such as a pretrained base, it has only the digest. `MatchedState` checks a member's
-model against the layout.
+`ModuleState` names its tensors. The *role* of each is trained, buffer (also merged) or fixed.
+A `ModuleLayout` lists their names, shapes and roles. The owner's script writes a safetensors file
+(`model.module` in the spec) with that layout as metadata. The run *carries* the layout and the
+small fixed tensors, so members download them. Of a large fixed tensor, such as a pretrained base,
+it has only the digest. `MatchedState` checks a member's model against the layout.
+
+A script can also attach to a run without `model.module`, whose model the nodes build themselves.
+`layout_of` then derives the layout from the spec and the run's files.
 
 Every rank of a sharded model must make the same calls. peft is imported only for a model that has
 been through it.
@@ -232,6 +236,7 @@ class MatchedState(Mapping[str, Tensor]):
     def __init__(self, model: nn.Module, spec: RunSpec, layout: ModuleLayout) -> None:
         self._state = ModuleState(model)
         self._layout = layout
+        # `own` and `_names` map a name in the run to the tensor's first name in the script's model.
         own = {name: name for name in self._state} | self._state.aliases
         if spec.adapter:
             own = {_as_in_adapter_run(name): first for name, first in own.items()}
@@ -434,6 +439,7 @@ def _plain(value: object) -> object:
 
 
 def _fixed_tensors(files: RunFiles) -> Iterator[tuple[str, ModuleTensor]]:
+    """Yields the tensors that the run carries, and the vectors of its base with their digests."""
     for path in sorted([*files.base.glob("*.safetensors"), *files.model.glob("*.safetensors")]):
         with safe_open(path, "pt") as file:
             for name in file.keys():  # noqa: SIM118 (it is no dict)
@@ -446,6 +452,7 @@ def _fixed_tensors(files: RunFiles) -> Iterator[tuple[str, ModuleTensor]]:
 
 
 def _as_in_adapter_run(name: str) -> str:
+    """Removes what peft's wrappers add to a tensor's name, as a run with its own adapter does."""
     return name.removeprefix(_PEFT_PREFIX).replace(".base_layer.", ".")
 
 

@@ -61,6 +61,7 @@ def balance_on_request(model: torch.nn.Module) -> None:
     config = getattr(model, "config", None)
     holders = (config, getattr(config, "text_config", None))
     if not any(getattr(holder, "output_router_logits", False) for holder in holders):
+        # `balancing_coefficient` reads this attribute before any other.
         vars(model)[_COEFFICIENT_KEYS[0]] = 0.0
 
 

@@ -95,6 +95,8 @@ def _padding_tokens(kept: Cost, short_rows_bytes: int) -> int:
 def _fitted(shapes: Sequence[Shape], num_bytes: Sequence[int]) -> Cost:
     """Solves for the fixed cost, the cost per token and the cost per pair.
 
+    The model is bytes = fixed + rows * length * (per_token + per_pair * length). The first three
+    `shapes` must be one long row, several long rows, and as many rows of a shorter length.
     No cost is negative, and together they reproduce the measurement of the longest rows.
     """
     num_rows, long_length = shapes[1]
@@ -205,6 +207,7 @@ class _Probe:
         run = self._run
         before = run.used_bytes
         run.peak_bytes = before
+        # Only the first argument, the hidden states, needs a gradient.
         first = mapped(_leaf, args[:1])
         outputs = type(layer).forward(layer, *first, *args[1:], **options)
         output = tensors_in(outputs)[0]

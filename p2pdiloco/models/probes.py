@@ -1,4 +1,9 @@
-"""Short passes that check that a model trains, and measure its memory."""
+"""Short passes that check that a model trains, and measure its memory.
+
+A *probe* runs the model on a few fixed tokens or images. The checks refuse a model that is not
+causal, whose logits are not finite, or that a node would rebuild differently. The measurements give
+the spec's `Footprint`: the sizes of the frozen weights, and the activations for each token.
+"""
 
 import difflib
 import inspect
@@ -134,23 +139,26 @@ def measure_footprint(
         return sum(kept.values()), logits.shape[-1]
 
     num_values, vocabulary_size = count(1)
-    # Adapted experts keep a copy of their adapters or weights, once for all tokens of a pass.
+    # Adapted experts keep a copy of their adapters or weights, once for all tokens of a pass. That
+    # is the part which does not double with a second row, and it is spread over a whole example.
     copies = 0
     if stack_names(model):
         num_values_of_two_rows, _ = count(2)
         copies = max(0, 2 * num_values - num_values_of_two_rows)
+    # `layers`, `head` and `checkpointed` are numbers of values for each token.
     layers = (num_values - copies) // PROBE_TOKENS + copies // example_tokens_max
     head = LOGIT_COPIES * vocabulary_size if keeps_logits else 0
     depth = getattr(model.config.get_text_config(), "num_hidden_layers", 1)
     checkpointed = layers
     if model.supports_gradient_checkpointing:
         width = model.get_input_embeddings().weight.shape[1]
+        # Checkpointing keeps each layer's input, and needs two layers' worth while it recomputes.
         checkpointed = min(layers, depth * width + 2 * layers // depth)
     return _footprint(model, layers + head, checkpointed + head, example_tokens_max)
 
 
 def weights_footprint(model: PreTrainedModel, example_tokens_max: int) -> Footprint:
-    """Returns a footprint without activations, which takes no pass. It needs `passes` added."""
+    """Returns a footprint of the weights alone. The caller must add the measured `passes`."""
     return _footprint(model, 1, 1, example_tokens_max)
 
 

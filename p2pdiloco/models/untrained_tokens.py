@@ -3,6 +3,9 @@
 A token that was added and never trained has the mean of all rows, zeros, or nearly the row of
 another such token. No adapter below the head can then make its logit stand out. Only a few rows of
 the checkpoint are read.
+
+The remedy is to adapt the head or the embedding too, so this module also gives the
+`adapter.targets` that do so.
 """
 
 import json
@@ -47,6 +50,7 @@ def untrained_tokens(
     size = len(model.get_output_embeddings().weight)
     tokens = [token for token in tokens if token < size]
     sample = range(0, size, -(-size // SAMPLE_ROWS))
+    # Other untrained rows are likeliest among the added tokens, and at the end of the vocabulary.
     others = {*(token for token in added if token < size), *range(size)[-8:], *sample}
     wanted = [*tokens, *sorted(others - set(tokens))]
     if not tokens:
@@ -59,6 +63,7 @@ def untrained_tokens(
     mean = sampled.mean(0)
     radius = (sampled - mean).norm(dim=1).median()
     is_central = torch.minimum((ours - mean).norm(dim=1), ours.norm(dim=1)) <= NEAR_CENTRE * radius
+    # `rows` includes ours, so each row is near to at least itself.
     has_twin = (torch.cdist(ours, rows) <= NEAR_OTHER * radius).sum(1) > 1
     verdicts = zip(tokens, is_central | has_twin, strict=True)
     return [token for token, is_untrained in verdicts if is_untrained]

@@ -1,8 +1,8 @@
 """Saves memory on frozen matrices, by storing them in 16 bits or on the host.
 
 A matrix in 16 bits can still be multiplied in float32, by upcasting one block of it at a time. In a
-4-bit base, this concerns the embedding and the head. They are not quantized, and at 8 B each has a
-quarter of the bytes of all other layers together. It also concerns the tables of
+4-bit base, this concerns the two *ends*, the embedding and the head. They are not quantized, and
+at 8 B each has a quarter of the bytes of all other layers together. It also concerns the tables of
 `lookup_tables`, which can be as large as the rest of the model.
 
 Shapes: H hidden, V vocabulary.
@@ -117,6 +117,7 @@ def _apply_in_float32(layer: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
 
 
 def _apply_rounded(layer: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
+    """Multiplies in float32 and casts back, unless the layer is trained or bf16 is faster."""
     is_short = hidden_h.numel() < UPCAST_ROWS_MIN * layer.in_features
     if layer.weight.requires_grad or (is_short and not hidden_h.requires_grad):
         return torch.nn.Linear.forward(layer, hidden_h)

@@ -1,9 +1,11 @@
 """Frozen 4-bit experts, and adapters on experts without a copy of their weights.
 
-transformers quantizes linear layers only. bitsandbytes can unpack a whole stack on each use, and
-peft adds an adapter to a copy of it; autograd then keeps that copy, and computes its gradient. For
-gpt-oss-20b each of the three is 1.6 GB in one layer. Here bitsandbytes unpacks a few experts at a
-time, and an adapter multiplies the tokens.
+A layer's experts hold each projection as a *stack*, a tensor with one matrix for each expert.
+transformers quantizes only linear layers, and no stacks. The libraries' own way would dequantize a
+whole stack on each use, add the adapter to a copy of it, and compute that copy's gradient. For
+gpt-oss-20b each of those three tensors is 1.6 GB in one layer. Here, a stack is quantized in
+blocks of a few experts, which are dequantized one at a time. An adapter's A and B are applied
+to the tokens, and never added to the weights.
 
 Shapes: T tokens, K experts per token, N = T K sorted by expert, E experts, I inputs, O outputs,
 R rank, H hidden.
@@ -86,6 +88,7 @@ def _pack(experts: Any, name: str, stack: Tensor) -> Any:
 
 
 def _forward_adapted(wrapper: Any, *inputs: Tensor, **named: Tensor) -> Any:
+    """Replaces `forward` of peft's outermost wrapper, and hands all adapters on to `_forward`."""
     experts = wrapper.get_base_layer()
     is_quantized = hasattr(experts, "packed_stacks")
     is_grouped = experts.config._experts_implementation != "eager" or is_quantized
@@ -98,7 +101,9 @@ def _forward_adapted(wrapper: Any, *inputs: Tensor, **named: Tensor) -> Any:
 def _forward(experts: Any, *inputs: Tensor, adapters: Sequence[Any] = (), **named: Tensor) -> Any:
     """Computes a layer of experts that are quantized or have adapters.
 
-    The tokens are sorted by expert, so that each projection is one grouped product.
+    The tokens are sorted by expert, so that each projection is one grouped product. `ends_e` has
+    the index after each expert's last row. The hidden states, the router's choices and its weights
+    must be passed in this order, also by keyword.
     """
     if not (adapters or hasattr(experts, "packed_stacks")):
         return type(experts).forward(experts, *inputs, **named)

@@ -73,7 +73,8 @@ def streaming_layers(num_layers: int) -> Iterator[None]:
             _move_to_host(module, leaf)
 
     def without_threads(variable: str) -> bool:
-        # They would read all of a checkpoint that is stored in 4 bits onto the GPU at once.
+        # This turns off transformers' loading threads, which would read all of a checkpoint that is
+        # stored in 4 bits onto the GPU at once.
         return variable == "HF_DEACTIVATE_ASYNC_LOAD" or bool(is_set(variable))
 
     with (
@@ -84,7 +85,10 @@ def streaming_layers(num_layers: int) -> Iterator[None]:
 
 
 def _first_layers(model: PreTrainedModel, count: int) -> Iterator[torch.nn.Module]:
-    """Yields layers until they are as large as `count` average ones, which the plan assumes."""
+    """Yields the first layers, until they are as large as `count` layers of the average size.
+
+    Layers may differ in size, but the memory plan counts on that saving.
+    """
     sizes = {
         layer: _num_streamable_values(layer)
         for layer in model.get_decoder().modules()

@@ -51,7 +51,8 @@ def try_fused_attention(device: str, head_size: int) -> tuple[FloatType, ...]:
         if fused:
             repeat_grouped_heads()
         return fused
-    torch.backends.cuda.enable_flash_sdp(False)  # these hold for every kind of device
+    # The probe has failed. Despite their names, these switches hold for every kind of device.
+    torch.backends.cuda.enable_flash_sdp(False)
     torch.backends.cuda.enable_mem_efficient_sdp(False)
     return ()
 
@@ -69,7 +70,7 @@ def _fused_types(device: str, head_size: int) -> tuple[FloatType, ...]:
 def _is_fused(values: Tensor) -> bool:
     """Returns whether attention saves no weights, both with the mask of packed rows and without.
 
-    Raises RuntimeError if the gradient is wrong.
+    `values` stacks the queries, keys and values. Raises RuntimeError if the gradient is wrong.
     """
     shapes = set[tuple[int, ...]]()
 

@@ -1,9 +1,11 @@
 """Decides whether a machine can train a run, and up to which length of an example.
 
 A machine can train a run if its free memory holds a node with one of the learner's fits. A GPU that
-is too small needs RAM for what the learner offloads. Memory is left spare only where there is a
-choice: `plan_fit` does so when it picks a faster fit, and `Capacity.length_max` when it names a
-length.
+is too small needs RAM for what the learner offloads. This test may use all free memory. A margin is
+kept only where there is a choice: when `plan_fit` picks a faster fit, and when
+`Capacity.length_max` picks a length.
+
+A learner has one *rank* on each of its devices, and the *host* is the CPU with its RAM.
 
 The owner's check, the list of who can join and a node's admission all ask `Capacity`. The learner
 falls back to the same fits, so it has a plan wherever they find no shortage.
@@ -118,7 +120,7 @@ class Capacity:
     traits: DeviceTraits
     """The traits by which the learner will plan, with the result of its attention probe."""
     hopeful_traits: DeviceTraits
-    """The best traits that a device of this kind can have."""
+    """The traits of the most capable device of this kind, by which `admits` judges in doubt."""
 
     def needs(self, spec: RunSpec) -> MemoryEstimate:
         """Returns the node's needs, with only those savings that it must fall back to here.

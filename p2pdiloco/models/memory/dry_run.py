@@ -47,7 +47,12 @@ class DryRun(TorchDispatchMode):
         self.peak_bytes = max(self.peak_bytes, self.used_bytes)
 
     def execute(self, func: Any, *args: Any, **kwargs: Any) -> Any:
-        """Returns an operation's results without counting them."""
+        """Returns an operation's results without counting them.
+
+        The operation really runs if its inputs and results are small, or if the shapes of its
+        results depend on values. Otherwise the results are zeros in the shapes that the meta device
+        gives, which are cached.
+        """
         inputs = tensors_in([*args, *kwargs.values()])
         is_small = _are_small(inputs)
         if func._schema.is_mutable:

@@ -9,7 +9,10 @@ The estimate adds the training state (weights, gradients and moments) to the pea
 micro-batch's forward and backward pass, and includes a frozen base model or vision tower. It relies
 on the spec's `Footprint`, which the run's owner has measured.
 
-`traits` describes the device, and `spec.traits` the task.
+`learner_bytes` is the entry point. It takes a pass's peak from the owner's measurements if the
+footprint has those (`_largest_pass_bytes`), and otherwise from its bytes per token
+(`_estimated_bytes`). A factor of 4 or 2 is the size of a value in float32 or in 16 bits. `traits`
+describes the device, and `spec.traits` the task.
 """
 
 import sys
@@ -257,13 +260,16 @@ def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     passes = max(passes, _tower_pass_bytes(spec, fit.precision, traits))
     if traits.shares_host_memory:
         state += tower_cache_bytes(spec)
-    # Tables per layer never reach the device; the embedding leaves it once the base is loaded.
+    # `on_host` covers the lookup tables, which never reach the device, and the embedding, which
+    # leaves it only once the base is loaded.
     on_host = host_embedding_bytes(spec, fit.precision, traits)
     tables = min(on_host, 2 * config_sizes(spec).num_table_values)
     loading = state - tables
-    if fit.precision == "4bit":  # a layer's experts arrive in 16 bits, before the adapter is made
+    if fit.precision == "4bit":
+        # Loading holds the unquantized values that are arriving, but no adapter yet. Those are one
+        # layer's experts in 16 bits, or one matrix in 16 bits with a copy to equalize its columns.
         arriving = 2 * spec.footprint.num_expert_parameters // max(1, config_sizes(spec).num_layers)
-        if measured:  # so does a matrix, which is copied once to equalize its columns
+        if measured:
             arriving = max(arriving, 4 * _matrix_values(spec))
         loading = max(loading, frozen_bytes(spec, "4bit", traits) - streamed - tables + arriving)
     return max(loading, state + passes - on_host)
@@ -421,8 +427,9 @@ def _largest_pass_bytes(spec: RunSpec, fit: Fit, memory: PassMemory, traits: Dev
 def _layer_input_bytes(spec: RunSpec, memory: PassMemory) -> int:
     """Returns the size of one token's inputs to all layers, which offloading takes off the GPU.
 
-    The input of the layer that is recomputed returns. It takes the place of that layer's output,
-    which the measurement counts, but which a recomputation does not keep.
+    All layers count, although the one that is being recomputed has its input back on the GPU. That
+    input is as large as the layer's output, which the measurement counts but a recomputation does
+    not keep.
     """
     sizes = config_sizes(spec)
     bytes_per_value = 2 if memory.is_half and spec.adapter else 4
@@ -430,7 +437,10 @@ def _layer_input_bytes(spec: RunSpec, memory: PassMemory) -> int:
 
 
 def _has_unmasked_rows(spec: RunSpec, fit: Fit, memory: PassMemory, traits: DeviceTraits) -> bool:
-    """Returns whether the longest example needs no mask, although the measurement includes one."""
+    """Returns whether the longest example needs no mask, although the measurement includes one.
+
+    An example beyond `MASKED_TOKENS_MAX` is neither packed nor in a tree, so its pass is causal.
+    """
     assert spec.footprint
     is_alone = fit.micro_batch_size == 1 and spec.footprint.example_tokens_max > MASKED_TOKENS_MAX
     is_causal = not (config_sizes(spec).has_windows or spec.footprint.tower)
@@ -527,7 +537,8 @@ def _estimated_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTrait
 def _counted_twice_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceTraits) -> int:
     """Returns how much of unfused attention's gradients a checkpointed footprint already covers.
 
-    It has a second layer's worth of room for gradients, and those of the MLP are gone by then.
+    That footprint includes one layer's activations a second time, as room for gradients. The MLP's
+    gradients are freed before attention computes its own, so attention can use that room.
     """
     all_layers = _activation_bytes(spec, replace(fit, gradient_checkpointing=False), is_half)
     has_room = _activation_bytes(spec, fit, is_half) < all_layers

@@ -5,7 +5,12 @@
 3. The same with the base in 4 bits, and again with offloading.
 4. More and more frozen layers streamed from RAM.
 
-A fit's passes are then made as large as the device gains speed from, and has room for.
+A running learner can make its passes smaller by itself. A *rung* is a change that needs a new
+learner: a lower precision, offloading, or more streamed layers. A fit leaves memory *spare* if it
+takes at most `USABLE_SHARE` of the free memory. `wanted` is what the machine's owner has fixed.
+
+The chosen fit then gets token budgets, which make its passes as large as the device gains speed
+from, and has room for.
 
 `fit.py` estimates the memory of each, and `capacity.py` decides whether a machine has room for any.
 """
@@ -49,8 +54,8 @@ def plan_fit(
     """Returns the fastest fit that the device has room for, or else the smallest fit.
 
     The result is one size smaller for each of the `num_failures` learners that have run out of
-    memory. It is a whole rung lower for those, counted from 0, that `have_shrunk` their passes
-    before they ended.
+    memory. `have_shrunk` has the indices, from 0, of those that had already tried smaller passes by
+    themselves. For each of those, the result is a whole rung lower instead.
     """
     wanted = _for_rl(spec, wanted)
     fit = _fastest_fit(spec, device, wanted)
@@ -195,9 +200,9 @@ def _preferred_fits(spec: RunSpec, device: Device, wanted: Preferences) -> Itera
 def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     """Returns the fit for a device on which even `smallest_fit` leaves no memory spare.
 
-    The node was admitted for the first fit that its GPU holds, so that one needs no spare RAM.
-    Streaming slows every pass, so it begins only if no other fit leaves `RESERVED_VRAM_BYTES`. If
-    streaming cannot leave them either, the learner does without them.
+    The candidates are the first fit that the GPU holds, for which the node was admitted, and the
+    lower ones that leave RAM spare. Those that also leave `RESERVED_VRAM_BYTES` free are preferred.
+    Among those, a fit without streaming is preferred, because streaming slows every pass.
     """
     traits = device.traits
 
@@ -207,10 +212,10 @@ def _fit_with_ram(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     fits = [smallest_fit(spec, wanted, traits), *offloaded_fits(spec, wanted, traits)]
     admitted, *lower = within(fits, device.free_bytes) or fits
     affordable = [admitted, *(each for each in lower if _fits_host(each, spec, device))]
-    held = within(affordable, device.free_bytes - RESERVED_VRAM_BYTES)
-    held = held or within(affordable, device.free_bytes)
-    unstreamed = [each for each in held if not each.num_streamed_layers]
-    return _first_with_spare(unstreamed or held or affordable, spec, device)
+    with_reserve = within(affordable, device.free_bytes - RESERVED_VRAM_BYTES)
+    fitting = with_reserve or within(affordable, device.free_bytes)
+    unstreamed = [each for each in fitting if not each.num_streamed_layers]
+    return _first_with_spare(unstreamed or fitting or affordable, spec, device)
 
 
 def _after_failure(
@@ -368,5 +373,6 @@ def _largest_budget(
     def is_too_large(num_tokens: int) -> bool:
         return not has_room(replace(useful, num_tokens=num_tokens))
 
+    # The range starts at 1, so the number of sizes that fit is also the largest of them.
     num_tokens = bisect_left(range(1, useful.num_tokens + 1), True, key=is_too_large)
     return replace(useful, num_tokens=num_tokens) if num_tokens > useful.padding_tokens else None
