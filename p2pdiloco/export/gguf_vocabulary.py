@@ -58,8 +58,9 @@ _PROPERTIES_FIRST = """\
     {%- set tools = reordered.tools -%}
 {%- endif %}
 """
-"""Ollama puts a tool's `required` before its `properties`, whatever the request's order was. That
-matters from Ollama 0.30 on, which often takes this template instead of the Modelfile's."""
+"""Lines of Jinja that put each tool's `properties` back before its `required`. Ollama passes them
+in the opposite order, whatever the request had. That matters from Ollama 0.30 on, which often takes
+the GGUF file's template instead of the Modelfile's."""
 
 
 def add_vocabulary(
@@ -109,7 +110,7 @@ def compare_with_llama_cpp(tokenizer: PreTrainedTokenizerBase, texts: Sequence[s
     """Returns a warning if llama.cpp would tokenize one of the texts differently.
 
     llama.cpp normalizes nothing, and matches added tokens exactly as they are spelt, without the
-    white space around them.
+    white space around them. A copy of our tokenizer with those settings stands in for it.
     """
     parts = json.loads(tokenizer.backend_tokenizer.to_str())
     model = parts["model"]
@@ -227,6 +228,10 @@ def _add_special_tokens(
 
 
 def _adapted(template: str, further_lines: str) -> str:
+    """Inserts lines that undefine `_UNASKED_VARIABLES`, and `further_lines`, into a template.
+
+    Nothing defines `undefined_as_in_training`, so assigning it makes a variable undefined.
+    """
     used = (name for name in _UNASKED_VARIABLES if name in template)
     lines = "".join(f"{{% set {name} = undefined_as_in_training %}}\n" for name in used)
     start = start_of_own_text(template)

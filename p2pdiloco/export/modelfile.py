@@ -48,10 +48,10 @@ def write_modelfile(
     # A Modelfile has no escape sequences, and its parser drops unprintable characters. A Go
     # template has escapes, so a system message that needs them goes into the template.
     is_plain = system and '"""' not in system and re.sub("[\n\t]", "", system).isprintable()
-    asking = tokenizer
+    with_system = tokenizer
     if system:
-        asking = with_defaults(tokenizer, replace(defaults_in(tokenizer), system=system))
-    lines, warnings = _template_lines(tokenizer if is_plain else asking, examples)
+        with_system = with_defaults(tokenizer, replace(defaults_in(tokenizer), system=system))
+    lines, warnings = _template_lines(tokenizer if is_plain else with_system, examples)
     if is_plain:
         lines.append(f'SYSTEM """{system}"""')
     stops = tokenizer.batch_decode([[token] for token in end_tokens_of(tokenizer, settings)])
@@ -60,16 +60,18 @@ def write_modelfile(
         value = getattr(settings, key)
         if value is not None:
             lines.append(f"PARAMETER {key} {value}")
-    lines.append(f"PARAMETER repeat_penalty {settings.repetition_penalty or 1.0}")  # Ollama: 1.1
+    # This is always written, because Ollama's own default is 1.1.
+    lines.append(f"PARAMETER repeat_penalty {settings.repetition_penalty or 1.0}")
     if context_tokens:
         lines.append(f"PARAMETER num_ctx {context_tokens}")
     for file, modelfile in ((weights, weights.with_name("Modelfile")), in_four_bits(weights)):
         text = "\n".join([f"FROM ./{file.name}", *lines, ""])
         modelfile.write_text(text, encoding="utf-8")
+    # The two Modelfiles differ only in their first line, which the digest leaves out.
     expected = ExpectedPrompts(
         modelfile_digest=digest_of(text),
         bos=tokenizer.bos_token or "",
-        chats=tuple(expected_prompts(asking, examples)) if asking.chat_template else (),
+        chats=tuple(expected_prompts(with_system, examples)) if with_system.chat_template else (),
     )
     weights.with_name(PROMPTS_FILE).write_text(expected.model_dump_json(), encoding="utf-8")
     return warnings

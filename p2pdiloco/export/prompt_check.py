@@ -1,4 +1,8 @@
-"""Checks on some of a run's rows that its export asks for each answer as the training does."""
+"""Checks that the exported chat template writes the same prompts as the model sees in training.
+
+For some answers in the run's rows, the tokenizer `asking`, which has the export's template, renders
+the prompt that a client would get. A training sequence of that chat must begin with this prompt.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -22,7 +26,7 @@ CHARACTERS_AFTER = 100
 
 
 def require_same_prompts(preparation: Preparation, asking: PreTrainedTokenizerBase) -> None:
-    """Raises UserError if an answer is learnt behind another prompt than `asking` gives for it.
+    """Raises UserError if an answer is trained after another prompt than `asking` writes for it.
 
     Both texts are compared as the tokenizer decodes them. The error shows the first such pair.
     """

@@ -46,7 +46,10 @@ def joined(blocks: Iterable[Tensor]) -> Tensor:
 class TensorNames:
     """The mapping between the tensors of one checkpoint and those of a model without an adapter.
 
-    `stored` holds the names in the checkpoint.
+    A *stored* name is one in the checkpoint, and an *own* name is one in the model. transformers
+    loads a stored tensor as it is, perhaps under another name, or converts it, as when it fuses the
+    matrices of all experts into one tensor. `load` goes from the checkpoint to the model, and
+    `values` goes back.
     """
 
     def __init__(self, model: PreTrainedModel, stored: Collection[str]) -> None:
@@ -67,6 +70,7 @@ class TensorNames:
             if is_loaded:
                 loaded.add(name)
         self._sources = {self._state[own]: name for name, own in self._renamed.items()}
+        """The stored name of each tensor that the model loads without conversion."""
         self.unused = [name for name in stored if not is_part_of(name, loaded)]
         """The checkpoint's tensors that the model does not load."""
 
@@ -103,6 +107,7 @@ class TensorNames:
         """
         for name, own in self._renamed.items():
             yield name, Value(self._state[own].shape, partial(blocks_of, self._state[own]))
+        # transformers reverts the conversions that a model lists as those with which it was loaded.
         as_loaded = copy.copy(self._model)
         as_loaded._weight_conversions = [rule for rule in self._rules if rule.was_used()]
         seen = set(self._sources)
@@ -110,7 +115,9 @@ class TensorNames:
         layers = defaultdict[str, list[str]](list)
         head = getattr(self._model.get_output_embeddings(), "weight", None)
         for name, tensor in self._state.items():
-            if tensor is head and not (tensor in seen or tensor in self._fused):  # it was untied
+            # A head that the checkpoint lacks was untied in training. It is large, so it is only
+            # renamed, and stays in blocks.
+            if tensor is head and not (tensor in seen or tensor in self._fused):
                 (stored,) = revert_weight_conversion(as_loaded, {name: tensor})
                 yield stored, Value(tensor.shape, partial(blocks_of, tensor))
             elif tensor not in seen:

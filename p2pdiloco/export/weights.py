@@ -159,23 +159,24 @@ def _write_shards(
     """
     stored = origin.tensors
     names = TensorNames(model, stored)
-    carried = {
+    # The tensors that the model does not load are copied unchanged, except for 4-bit scales.
+    copied = {
         name for name in names.unused if not is_part_of(name.rpartition(".")[0], origin.packed)
     }
     if origin.has_base:  # No adapter changes a lookup table, so its parts need not be joined.
-        carried |= names.parts_of(table.weight for table in lookup_tables(model).values())
+        copied |= names.parts_of(table.weight for table in lookup_tables(model).values())
     floats = Counter(FLOATS[each.dtype] for each in stored.values() if each.dtype in FLOATS)
-    usual = max(floats, key=floats.__getitem__, default=dtype)
+    commonest_dtype = max(floats, key=floats.__getitem__, default=dtype)
 
     def values() -> Iterator[tuple[str, Value]]:
-        yield from (each for each in names.values(blocks_of, carried) if each[0] not in carried)
-        yield from ((name, Value.of(origin.tensor(name))) for name in sorted(carried))
+        yield from (each for each in names.values(blocks_of, copied) if each[0] not in copied)
+        yield from ((name, Value.of(origin.tensor(name))) for name in sorted(copied))
 
     layout: dict[str, Tensor] = {}
     for name, value in values():
         stored_dtype = FLOATS.get(stored[name].dtype) if name in stored else None
-        if stored_dtype is usual and usual.itemsize > dtype.itemsize:
-            stored_dtype = None  # the export is meant to be smaller
+        if stored_dtype is commonest_dtype and commonest_dtype.itemsize > dtype.itemsize:
+            stored_dtype = None  # The export is meant to be smaller than the checkpoint.
         export_dtype = _export_dtype(value, stored_dtype, dtype)
         layout[name] = torch.empty(value.shape, dtype=export_dtype, device="meta")
     total_bytes = sum(each.nbytes for each in layout.values())
@@ -215,6 +216,7 @@ def _write_header(path: Path, layout: Mapping[str, Tensor]) -> dict[str, int]:
     order that keeps the tensors aligned.
     """
     empty = {name: torch.empty(0, dtype=each.dtype) for name, each in layout.items()}
+    # A file has the header's length in 8 bytes, the header as JSON, and then the data.
     header = json.loads(save(empty, {"format": "pt"})[8:])
     starts = {}
     end = 0

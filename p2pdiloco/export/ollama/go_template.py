@@ -2,6 +2,10 @@
 
 Each action begins with a dash, which drops the white space before it, so the template can be
 indented. Ollama offers no functions for trimming or for formatting JSON, so we define those.
+
+The result has those definitions, a loop over the messages that writes each one's pattern from the
+layout, and the pattern of the prompt's end. The constants below are snippets of that template. A
+word in capitals within one, such as NAME or BODY, is a placeholder that Python replaces.
 """
 
 import json
@@ -51,7 +55,8 @@ _FIELDS = {
     Value.RESULT_NAME: "$turn.ToolName",
 }
 
-# A request may end with the start of an answer, which the model is to continue.
+# Goes through the messages once, to set the variables that `_CONDITIONS` reads. A request may end
+# with the start of an answer, which the model is to continue. That is taken out of $turns.
 _SURVEY = """\
 {{- $turns := .Messages }}{{ $begun_answer := "" }}
 {{- $last_question := 0 }}{{ $has_system_turn := false }}
@@ -77,7 +82,8 @@ _TRIM = """\
 {{- end }}""".replace("BLANKS", " ".join(map(json.dumps, BLANKS)))
 
 # Rewrites Go's JSON as Python's, which has spaces or indents and does not escape <, > and &.
-# It goes byte by byte, except that it copies 16 bytes of a string at once if none needs an escape.
+# It goes byte by byte, except that it copies 16 bytes of a string at once if none needs an escape,
+# in which case their JSON has 18 bytes.
 _RESPACE = r"""{{- define "NAME" }}{{ $rest := . }}{{ $is_quoted := false }}{{ $margin := "" }}
   {{- range len . }}{{ if not $rest }}{{ break }}{{ end }}
     {{- $next := slice $rest 0 1 }}
@@ -187,9 +193,10 @@ def _json_writer(width: int | None) -> str:
 
 
 def _reply_tags(replies: ReplyFormat) -> Iterator[str]:
-    """Yields lines that never run. Ollama reads a reply's tags from the text around these fields.
+    """Yields a line that never runs, from which Ollama learns the tags in the model's replies.
 
-    It ignores the fields of variables, so the lines that do run cannot mislead it.
+    Ollama looks in the template's source for the text around `.Thinking` and `.ToolCalls`. It
+    ignores fields of variables, such as `$turn.Thinking`, so the other lines cannot mislead it.
     """
     tags = ""
     if replies.think_tags:

@@ -3,6 +3,14 @@
 A prompt is written in steps: one for each question, answer, tool call and result, and one for its
 end. A step's text reaches from the last value of the step before to its own last value. It thus
 closes the previous message, opens its own, and holds whatever the template puts between the two.
+
+A `Layout` has one `Pattern` for each kind of step. A pattern is a sequence of fixed texts, *slots*
+for the request's values, and branches on *facts* about the chat. In ChatML, an answer's pattern is
+
+    ("<|im_end|>\\n<|im_start|>assistant\\n", Slot(Value.CONTENT, Form.AS_IS))
+
+`Layout.prompt_of` fills the patterns in Python, to predict what Ollama will write. It therefore
+also imitates how Ollama changes tools and arguments.
 """
 
 import json

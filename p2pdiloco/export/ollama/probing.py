@@ -2,7 +2,10 @@
 
 The chats consist of placeholders, at which each prompt is cut into its steps. For each kind of
 step, a decision tree then chooses among the texts that were seen, by the facts under which they
-were seen.
+were seen. `layout.py` defines steps, facts, slots and patterns.
+
+The test chats come from *outlines*, such as ["question", "thinking call", "result"], in which each
+string names the contents of one turn.
 """
 
 import itertools
@@ -122,19 +125,20 @@ def reply_format_of(
     tags = _printed_tags(tokenizer)
     if tags is None and any(_USUAL_TAGS[0] in text for text in (prompt_end, *examples)):
         tags = _USUAL_TAGS
-    if tags and tags[1] in prompt_end:
+    if tags and tags[1] in prompt_end:  # The prompt itself closes the reasoning.
         tags = None
     if not layout.has_tools:
         return ReplyFormat(tags)
     forms = {getattr(slot, "form", None) for slot in layout.slots()}
     if forms & {Form.XML, Form.XML_WITH_CAPITALS}:
-        # Both parsers read these calls. The first takes the start of each reply for reasoning.
+        # Both of Qwen's parsers read XML calls. "qwen3.5" assumes that a reply starts in reasoning.
         opens_thinking = tags and prompt_end.rstrip().endswith(tags[0])
         return ReplyFormat(tags, parser="qwen3.5" if opens_thinking else "qwen3-coder")
     return ReplyFormat(tags, _call_tag(tokenizer))
 
 
 def _probe(tokenizer: PreTrainedTokenizerBase, bos: str, *, with_tools: bool) -> dict[Part, _Seen]:
+    """Renders all test chats, and collects the patterns of each kind of step."""
     with_system = Chat(_turns(["question"]), _SYSTEM)
     shows_system = _SYSTEM.strip() in (prompt_of(with_system, tokenizer) or "")
     seen: dict[Part, _Seen] = {}
@@ -206,7 +210,11 @@ def _turns(outline: Sequence[str]) -> list[Turn]:
 
 
 def _cut(prompt: str, chat: Chat) -> list[tuple[Step, Pattern]]:
-    """Returns each step with its part of the prompt, or nothing if the prompt has no such parts."""
+    """Returns each step with its part of the prompt, which ends at the step's last slot.
+
+    The result is empty if the template reorders the values of different steps, writes one in a form
+    that we do not know, or leaves out a needed one.
+    """
     steps = list(steps_of(chat))
     items = _items(prompt, chat, steps)
     found: list[tuple[Step, Pattern]] = []
@@ -277,7 +285,11 @@ def _layout(seen: Mapping[Part, _Seen]) -> Layout:
 
 
 def _decision_tree(seen: _Seen) -> Pattern:
-    """Returns one pattern that gives each of these under its facts, with few branches."""
+    """Returns one pattern that gives each of these under its facts, with few branches.
+
+    The start and the end that all patterns share stay outside the branch. The branch tests the fact
+    that leaves the fewest different patterns on its two sides, and each side is solved in turn.
+    """
     patterns = list(seen.values())
     if len(set(patterns)) == 1:
         return patterns[0]
