@@ -39,7 +39,7 @@ from p2pdiloco.strategies.base import Strategy
 
 
 class CoreReader:
-    """Takes the views of one core."""
+    """Builds the frozen views of one core, as its last event has left it."""
 
     def __init__(
         self, strategy: Strategy, ending: Ending, attendance: Attendance, speed_bounds: SpeedBounds
@@ -81,14 +81,18 @@ class CoreReader:
         )
 
     def own_seal(self) -> Seal | None:
-        """Returns None unless this node is the bootstrap peer, and has sealed its model."""
+        """Returns the seal by which this bootstrap peer has named the final model, if it has."""
         state = self._state
         if state.end.sealed_by != state.me:
             return None
         return Seal(state.heads, state.orders.last_number)
 
     def speed(self) -> views.SpeedView:
-        """Returns the sum of the members' speeds, and the time left that follows from it."""
+        """Returns the sum of the members' speeds, and the time left that follows from it.
+
+        Members claim their speeds in heartbeats, and `SpeedBounds` limits those by their merged
+        work. A speed is *rough* while it covers too few steps to give a time left.
+        """
         state = self._state
         heard = state.membership.recent_heartbeats(state.now)
         training = [(m, h) for m, h in heard if state.membership.counts_as_training(m, state.now)]
@@ -97,7 +101,8 @@ class CoreReader:
             claims[state.me] = state.speed or Speed(0.0, is_rough=True)
         scale = 1.0
         if len(heard) >= SAMPLE_MAX and claims:  # Each member of the sample stands for several.
-            scale = (len(state.membership.training(state.now)) + is_training(state)) / len(claims)
+            num_training = len(state.membership.training(state.now)) + int(is_training(state))
+            scale = num_training / len(claims)
         is_any_loading = is_loading(state) or any(heartbeat.is_loading for _, heartbeat in heard)
         are_steady = all(each.tokens_per_s and not each.is_rough for each in claims.values())
         speeds = self._speed_bounds.apply(claims)
@@ -211,7 +216,7 @@ class CoreReader:
             plan=state.plan,
             period_s=period_s,
             work_s=state.work_s,
-            num_ready=len(state.ready_peers) + state.is_ready,
+            num_ready=len(state.ready_peers) + int(state.is_ready),
             lacks_quorum=state.lacks_quorum,
         )
 
@@ -265,7 +270,7 @@ class CoreReader:
     # ---------------------------------------------------------------- the other members
 
     def peers(self) -> frozenset[PeerId]:
-        """Returns the ids of `members`."""
+        """Returns the peer ids of all nodes that the method `members` lists."""
         return frozenset(self._state.membership.members)
 
     def members(self) -> list[views.MemberView]:

@@ -1,4 +1,4 @@
-"""The frozen views through which the daemon reads a core. `Node.read` takes them.
+"""The frozen views through which the daemon reads a core. `Node.read` builds them.
 
 A view shows the core as its last event left it, and shares nothing that the core changes later. It
 may therefore be passed to another thread, but must be taken again after a wait. Times are on the
@@ -36,6 +36,7 @@ class ProgressView:
     """How long this node has run, over all its starts, while the run was not finished."""
 
     epoch: int
+    """The number of the owner's newest rollback order, or 0 before any."""
     rollback_targets: tuple[Target, ...]
     """The state to which the owner's newest rollback takes each fragment; empty before any."""
     is_rolling_back: bool
@@ -53,9 +54,9 @@ class ProgressView:
     is_final: bool
     """Whether the model is agreed, and nobody is missing who may hold another."""
     lacks_final_model: bool
-    """Whether the bootstrap peer has sealed a model that is better than ours."""
+    """Whether the bootstrap peer has announced a final model that is better than ours."""
     was_here_before_end: bool
-    """Whether this node, since its start, has heard the bootstrap peer of a run that went on."""
+    """Whether this node has heard from the bootstrap peer before the end, since its own start."""
     awaits_partners: bool
     """Whether the end waits for silent members that may hold the final model."""
     end_explanation: str
@@ -80,10 +81,13 @@ class FragmentView:
     is_catching_up: bool
     is_rolling_back: bool
     returns_to_fallback: bool
-    """Whether reloading the fragment from our own disk takes the fallback."""
+    """Whether a reload from our own disk gives the old model, which is kept as a fallback during a
+    trial or a change of lineage."""
     is_diverged: bool
+    """Whether our state is corrupt or differs from a merge record, and must be fetched again."""
     times_damaged: int
     mended_at: float | None
+    """When a corrupt state was last replaced."""
     contributes_to: PeerId | None
     """The peer that may pull our contribution."""
     aggregates_for: PeerId | None
@@ -135,6 +139,7 @@ class TrainingView:
     """Whether this node holds every fragment and takes part in rounds."""
     is_loading: bool
     is_settling: bool
+    """Whether this node has been asked to join no more rounds."""
     has_learner: bool
     """Whether this node is to train, even if its learner is still starting."""
     is_learner_alive: bool
@@ -145,11 +150,12 @@ class TrainingView:
     tokens_per_s: float
     """This node's speed over the last minutes."""
     learning_speed: float
+    """In an RL run, the tokens that the learner learns from in a second."""
     is_behind: bool
-    """These two are as in the node's heartbeat."""
+    """Whether an RL learner is still in a step that it began on an earlier version."""
     uplink_mb_s: float
     is_uplink_too_slow: bool
-    """Whether this node only follows the merges for that reason."""
+    """Whether this node only follows the merges, because its uplink is too slow to contribute."""
     decay: float | None
     """The factor by which the learning rates have decayed, in a run in which they do."""
     member_factor: float | None
@@ -167,11 +173,11 @@ class SpeedView:
     tokens_per_s: float
     """The sum over all of them."""
     is_measured: bool
-    """Whether most of that sum comes from speeds that are no longer rough."""
+    """Whether most of that sum comes from speeds that were measured over enough steps."""
     left_s: float | None
     """The time until the run's tokens are merged; None unless it has an end and `is_measured`."""
     is_complete: bool = False
-    """Whether nobody loads, and no speed is missing or rough, so that the group may be judged."""
+    """Whether no member is still loading, and every speed was measured over enough steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -188,7 +194,7 @@ class ScriptView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundsView:
-    """The rounds that were, and the plan for the next."""
+    """The recent rounds, and the plan for the next."""
 
     recent: tuple[RoundOutcome, ...]
     num_merges: int
