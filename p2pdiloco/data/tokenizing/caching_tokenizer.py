@@ -2,6 +2,9 @@
 
 The sequences of a chat repeat most of their turns, and any text repeats most of its words. A text
 is cut only where the tokenizer itself cuts it, so the result equals that for the whole text.
+
+Up to two caches are stacked: texts are cut into turns, and new turns into words. Each cache is used
+only if the tokenizer is known to cut there.
 """
 
 import re
@@ -73,12 +76,13 @@ class _PartCache:
         self._num_characters = 0
 
     def rows(self, texts: Sequence[str]) -> list[_Rows]:
+        """Returns the tokens of each text, which are those of its parts with shifted offsets."""
         parts_by_text = list(map(self._cut, texts))
         parts = list(chain.from_iterable(parts_by_text))
         rows = self._rows_of_parts(parts)
-        part_starts = _starts(parts)
-        row_starts = _starts(rows)
-        first_parts = _starts(parts_by_text)
+        part_starts = _starts(parts)  # in characters of all texts
+        row_starts = _starts(rows)  # in bytes of all rows
+        first_parts = _starts(parts_by_text)  # the index in `parts` at which each text begins
         # A part's offsets move by its distance from the start of its text.
         shifts = part_starts[:-1] - np.repeat(part_starts[first_parts[:-1]], np.diff(first_parts))
         table = np.frombuffer(bytearray().join(rows), np.int32).reshape(-1, 3)
@@ -134,7 +138,8 @@ def _always_cuts_words(tokenizer: PreTrainedTokenizerBase) -> bool:
     """
     pre_tokenizer = tokenizer.backend_tokenizer.pre_tokenizer
     added = tokenizer.added_tokens_decoder.values()
-    in_text = (f"a{token.content}{' ' * token.rstrip}a" for token in added)
+    # `_WORD` must not cut an added token, nor between it and a blank that it absorbs.
+    in_text = (f"a{token.content}{' ' if token.rstrip else ''}a" for token in added)
     if pre_tokenizer is None or not all(map(_WORD.fullmatch, in_text)):
         return False
     borders = _starts(_WORD.findall(_WORDS_PROBE)).tolist()

@@ -1,8 +1,14 @@
 """Tokenizes conversations into examples whose targets are the answers.
 
-`ChatEncoder` makes an example of each of a conversation's sequences, cut to the sequence length.
+A chat is rendered as one or more *sequences*. It needs several if the template writes an answer's
+prompt differently from the start of the finished chat; see `chat/sequences.py`. `ChatEncoder` makes
+an example of each sequence, cut to the sequence length. To save time, it renders and tokenizes only
+the start of a very long chat, and `whole` then names the uncut conversation.
+
 The task `chat` uses `SplittingEncoder`. That can also join the sequences of a chat into one prefix
-tree, so that they are in the same step, and make several examples of a chat that is too long.
+tree, so that they are in the same step, and split a chat that is too long. If a chat gives several
+examples, each is a `ChatPiece`, and the first carries the chat's first tokens as its `opening`. By
+that, the pieces are held out together.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -47,7 +53,7 @@ differ from those of the whole text."""
 
 @dataclass(frozen=True, slots=True)
 class TokenizedSequence:
-    """A sequence with its tokens. Of a long one, only somewhat more than the length are made."""
+    """A sequence with its tokens. A long one is tokenized only somewhat beyond the length."""
 
     sequence: ChatSequence
     encoding: TokenizedText
@@ -94,9 +100,9 @@ class ChatEncoder:
                     self._skip(error, whole)
                     continue
                 for example in examples:
-                    # The later pieces of a chat follow its first one in any case.
-                    follows = isinstance(example, ChatPiece) and example.opening is None
-                    yield example if follows else with_group_keys(example, whole)
+                    # Later pieces are held out with their chat's first one, so they need no keys.
+                    is_later_piece = isinstance(example, ChatPiece) and example.opening is None
+                    yield example if is_later_piece else with_group_keys(example, whole)
 
     def _long_enough(self, texts: list[str]) -> list[TokenizedText]:
         """Tokenizes the start of each text, and more of it if that fills no sequence."""
@@ -123,11 +129,12 @@ class ChatEncoder:
                 self._skip(LeftOutChatError(cause), record)
 
     def _with_rendering(self, whole: Conversation) -> tuple[Conversation, RenderedChat]:
-        """Returns the chat without an opening that the template refuses, and its rendering."""
+        """Returns the chat without a greeting that the template refuses, and its rendering."""
         start = self._shortened(whole)
         chat = self._template.render(start)
-        lacks_opening = len(chat.conversation.messages) < len(start.messages)
-        return from_first_question(whole) if lacks_opening else whole, chat
+        lacks_greeting = len(chat.conversation.messages) < len(start.messages)
+        usable = from_first_question(whole) if lacks_greeting else whole
+        return usable, chat
 
     def _shortened(self, whole: Conversation) -> Conversation:
         return shortened(whole, self._num_tokens_needed, self._character_limits[-1])
@@ -368,7 +375,10 @@ class SplittingEncoder(ChatEncoder):
         return LeftOutChatError(f"no answer within {self._limit}")
 
     def _count_tokens(self, piece: Conversation) -> int:
-        """Measures a candidate's longest sequence. One that the template refuses does not fit."""
+        """Returns the tokens in the longest sequence of a piece that the splitter is trying out.
+
+        A piece that the template refuses counts as too long.
+        """
         template, sequencer = self._unreported
         try:
             sequences = sequencer.sequences(template.render(piece))
@@ -378,7 +388,7 @@ class SplittingEncoder(ChatEncoder):
 
     @cached_property
     def _unreported(self) -> tuple[ChatTemplate, ChatSequencer]:
-        """The template and the sequencer for candidates, whose warnings reach no report."""
+        """The template and the sequencer for trying out pieces. Their warnings reach no report."""
         template = ChatTemplate(self._tokenizer, DataReport())
         return template, ChatSequencer(template, DataReport())
 

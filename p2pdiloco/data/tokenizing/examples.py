@@ -1,10 +1,14 @@
 """Tokenizes records (documents and conversations) into examples, lazily and in file order.
 
-Each task has an `Encoder`. This module has what they share, and `TextEncoder`, which learns every
-token, and cuts a long document into several examples.
+Each task has an `Encoder`. It first divides the records into *pieces*, its units of work, which is
+cheap. It then tokenizes those in batches. What it skips or cuts off is noted in the `DataReport`.
 
-An encoder first divides the records into pieces, which is cheap, and then tokenizes those in
-batches. What it skips or cuts off is noted in the `DataReport`.
+This module has what the encoders share, and `TextEncoder`, which learns every token. A long text
+passes through that encoder in three forms:
+
+1. The reader delivers it as several `Document`s, whose `is_first` and `is_last` mark its ends.
+2. Those are joined, and cut anew between words into *chunks*, which are this encoder's pieces.
+3. The chunks' tokens are joined, and cut into examples of the sequence length.
 """
 
 import json
@@ -86,6 +90,9 @@ _UNKNOWN_TEXT = "some text becomes the tokenizer's unknown token"
 _TEXT_KEYS = (*REASONING_KEYS, "content", "tool_calls")
 
 Tokens = npt.NDArray[np.int64]
+
+_TextPiece = tuple[str, Document]
+"""A chunk's context, which is the text just before it, and then the chunk."""
 
 
 def to_examples(
@@ -174,7 +181,11 @@ def checked(examples: Iterable[Example], report: DataReport) -> Iterator[Example
 def count_unknown(
     unknown: int | None, read: Tokens, learnt: Tokens, origin: str, report: DataReport
 ) -> None:
-    """Warns if the `unknown` token is among those `read`, and counts it among those `learnt`."""
+    """Counts an example's `learnt` tokens in the report, and how many of them are unknown.
+
+    `unknown` is the id of the tokenizer's unknown token. The report gets a warning if that occurs
+    among the tokens that the model has `read`.
+    """
     report.num_text_tokens += len(learnt)
     if unknown is not None and np.count_nonzero(read == unknown):
         report.warn(_UNKNOWN_TEXT, origin)
@@ -220,21 +231,26 @@ class TextEncoder:
         self._continuation_ids = continuation_ids(tokenizer)
         """The tokens that begin inside a UTF-8 character, before which no example should end."""
 
-    def pieces(self, records: Iterable[Record]) -> Iterator[tuple[str, Document]]:
-        """Yields the documents in chunks, each paired with the text that precedes it."""
+    def pieces(self, records: Iterable[Record]) -> Iterator[_TextPiece]:
+        """Yields the documents in chunks, each paired with its context."""
         documents = _as_documents(records, self._template, self._report, warn=self._is_guessed)
         return _chunks(documents)
 
-    def num_characters(self, piece: tuple[str, Document]) -> int:
-        return len(piece[1].text)
+    def num_characters(self, piece: _TextPiece) -> int:
+        _, chunk = piece
+        return len(chunk.text)
 
-    def examples(self, pieces: Iterable[tuple[str, Document]]) -> Iterator[Example]:
-        """Yields examples of at most the sequence length, which are cut between characters."""
+    def examples(self, pieces: Iterable[_TextPiece]) -> Iterator[Example]:
+        """Yields examples of at most the sequence length, which are cut between characters.
+
+        Only the example that ends a text is a plain `Example`. The others have the type
+        `Continued`, which tells the writer of shards to put no separator after them.
+        """
         is_target = np.ones(self._length, np.bool_)
         is_target.flags.writeable = False
         rest: Tokens = np.empty(0, np.int64)
-        for document, new in self._encoded(pieces):
-            tokens = np.concatenate([rest, new]) if len(rest) else new
+        for chunk, chunk_tokens in self._encoded(pieces):
+            tokens = np.concatenate([rest, chunk_tokens]) if len(rest) else chunk_tokens
             start = 0
             while start + self._length < len(tokens):
                 end = start + self._length
@@ -243,10 +259,10 @@ class TextEncoder:
                 yield Continued(tokens[start:end], is_target[: end - start])
                 start = end
             rest = tokens[start:]
-            if document.is_last and len(rest):
+            if chunk.is_last and len(rest):
                 yield Example(rest, is_target[: len(rest)])
                 rest = rest[:0]
-        if len(rest):
+        if len(rest):  # The text's next chunk comes with another call.
             yield Continued(rest, is_target[: len(rest)])
 
     def _character_start(self, tokens: Tokens, end: int) -> int:
@@ -257,7 +273,7 @@ class TextEncoder:
                 return index
         return end
 
-    def _encoded(self, chunks: Iterable[tuple[str, Document]]) -> Iterator[tuple[Document, Tokens]]:
+    def _encoded(self, chunks: Iterable[_TextPiece]) -> Iterator[tuple[Document, Tokens]]:
         """Yields each chunk with its tokens, including a document's start and end tokens."""
         if self._is_bytes:
             for _, chunk in chunks:
@@ -295,11 +311,8 @@ class TextEncoder:
         return ids
 
 
-def _chunks(documents: Iterable[Document]) -> Iterator[tuple[str, Document]]:
-    """Cuts documents into chunks, if possible where no token spans the cut.
-
-    Yields pairs of a chunk's context, which is the text just before it, and the chunk.
-    """
+def _chunks(documents: Iterable[Document]) -> Iterator[_TextPiece]:
+    """Cuts texts into chunks, if possible where no token spans the cut."""
     context = ""
     rest = ""
     for document in _terminated(documents):
@@ -330,7 +343,7 @@ def _chunk_end(text: str, start: int) -> int:
 
 
 def _terminated(documents: Iterable[Document]) -> Iterator[Document]:
-    """Adds an empty last piece to each document that breaks off, as happens in a damaged file."""
+    """Adds an empty last `Document` to each text that breaks off, as in a damaged file."""
     ending: list[Document] = []
     for document in documents:
         if document.is_first:
@@ -380,6 +393,7 @@ def _without_marked_exchanges(chat: Conversation) -> Conversation:
 
     Plain text has no mask, so they cannot stay as context.
     """
+    # A message's exchange is numbered by the questions up to and including that message.
     numbers = list(accumulate(message["role"] == "user" for message in chat.messages))
     marked = {numbers[index] for index in chat.marked_turns}
     messages = [
@@ -422,6 +436,7 @@ def in_batches[Item](items: Iterable[Item], size: Callable[[Item], int]) -> Iter
 def _require_mostly_known(report: DataReport) -> None:
     """Raises UserError if more than half of the tokens so far are unknown."""
     if 2 * report.num_unknown_tokens > report.num_text_tokens:
+        # A report that already had too many kinds of warnings has counted this one as "other".
         note = report.warnings.get(_UNKNOWN_TEXT) or report.warnings["other"]
         share = report.num_unknown_tokens / report.num_text_tokens
         raise UserError(

@@ -115,7 +115,7 @@ class PairEncoder:
         """Yields each usable pair with its texts and its remarks, and reports the others."""
         for record in records:
             self._report.num_characters += self.num_characters(record)
-            self._pair_report.take_remarks()
+            self._pair_report.take_remarks()  # This discards those of a pair that was skipped.
             try:
                 yield record, self._texts(record), self._pair_report.take_remarks()
             except UnusableChatError as error:
@@ -148,6 +148,7 @@ class PairEncoder:
         sides = (chosen[:length], rejected[:length])
         if sides[0] == sides[1]:
             raise LeftOutChatError(f"{_EQUAL} within {limit}" if is_long else _EQUAL)
+        # Targets begin after the prompt's tokens that both sides have. Each side keeps a target.
         start = num_shared(prompt, *(side[:-1] for side in sides))
         if self._special_ids.issuperset(chosen[:start]):
             raise UnusableChatError(NO_PROMPT)
@@ -171,6 +172,7 @@ class PairEncoder:
             raise UnusableChatError(rejected if isinstance(rejected, str) else _NO_PAIR)
         if chosen.messages == rejected.messages:
             raise LeftOutChatError(_EQUAL)
+        # `first` is the first message in which the sides differ, but at most the last of either.
         first = num_shared(chosen.messages[:-1], rejected.messages[:-1])
         answers = [side.messages[first] for side in (chosen, rejected)]
         if first == 0 or any(answer["role"] != "assistant" for answer in answers):
@@ -212,7 +214,8 @@ class PairEncoder:
     def _side(self, side: Conversation, first: int) -> tuple[str, int]:
         """Returns the text of one side, and where its answer at `first` begins in it.
 
-        A side is one sequence. If its answers need several, it is the finished chat.
+        A side must be a single sequence. If its answers would need several, each after its own
+        prompt, the rendering of the finished chat is used instead.
         """
         assert self._template
         side = replace(side, context_turns=frozenset(range(first)), context_parts={})

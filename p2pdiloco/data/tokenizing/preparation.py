@@ -1,7 +1,12 @@
 """Turns a spec's data into examples, and resumes after an interruption.
 
-An `_Overview` of the rows first decides the template's defaults and finds the data's own test rows.
-If that takes all rows, they wait in a `_RecordStore`, so the files are still read once.
+`Preparation.examples` works in two stages:
+
+1. It reads the first rows into an `_Overview`, which decides the chat template's defaults. Some
+   decisions, such as which rows are test rows, need all rows. Those then wait in a `_RecordStore`,
+   so that the files are still read only once.
+2. The task's encoder divides the records into *pieces*, its units of work. A few million characters
+   of pieces make a *segment*, which is tokenized in batches and then saved.
 
 The data is always tokenized in the same segments and batches, so the examples do not depend on the
 number of cores, or on where the work was interrupted. A later attempt loads the saved segments. It
@@ -170,15 +175,16 @@ class Preparation:
         head = self._head(records)
         overview = _Overview.of(map(itemgetter(1), head), self._given_tokenizer)
         following = list(islice(records, 1))
+        has_more = bool(following)
         records = chain(head, following, records)
-        self._has_stored_records = bool(following) and overview.needs_all_rows(
-            self._data, self._report
-        )
+        self._has_stored_records = has_more and overview.needs_all_rows(self._data, self._report)
         if self._has_stored_records:
             overview, records = self._overview_of_all(records)
-        if self._has_stored_records or not following:
+        has_seen_all_rows = self._has_stored_records or not has_more
+        if has_seen_all_rows:
             data = settled(self._data, self._report)
             if data != self._data:
+                # The rows have revealed a key, such as `split_column`. Start again with it.
                 self._adopt(data)
                 self._report.restore(before)
                 return self.examples(progress, map_batches)
@@ -227,17 +233,21 @@ class Preparation:
         return _Overview.of(stored, self._given_tokenizer), chain(store, records)
 
     def _adopt(self, data: DataSpec) -> None:
-        """Reads all data, also `data.eval_paths`, with what the overview has settled."""
+        """Switches to another table [data], for the training data and for `data.eval_paths`."""
         self._data = data
         self._reader = reader_for(self._task, data, self._given_tokenizer)
         if self.validation:
             self.validation = Validation(data, self._base, self._task, self._given_tokenizer)
 
     def _with_few_bad_rows(self, examples: Iterator[Example]) -> Iterator[Example]:
-        """Yields the examples, and counts the bad rows at their end, or at `data.max_tokens`."""
+        """Yields the examples, and then raises UserError if too many rows were bad.
+
+        It also checks at `data.max_tokens`, since the caller stops reading there.
+        """
         num_left = self._data.max_tokens or math.inf
         for example in examples:
-            if 0 <= num_left < len(example.tokens):
+            crosses_max_tokens = 0 <= num_left < len(example.tokens)
+            if crosses_max_tokens:
                 require_few_bad_rows(self._data, self._report)
             num_left -= len(example.tokens)
             yield example
@@ -257,7 +267,9 @@ class Preparation:
         start = self._position
         records = self._meter.taking(records)
         if saved_report:
-            self._report.restore(DataReport())  # The saved report covers what is passed over.
+            # The saved report covers the pieces that are passed over below, so their notes go into
+            # an empty one, which it then replaces.
+            self._report.restore(DataReport())
             if self._has_stored_records:
                 records = dropwhile(lambda item: item[0] < start.source, records)
             else:
@@ -357,7 +369,8 @@ class _Overview:
             return True
         if data.split_column or any(map(report.may_name_splits, report.column_splits)):
             return True
-        # Waiting for a whole download is worth its time only if these defaults change later rows.
+        # Later chats could overturn the defaults. A dataset may first have to be downloaded whole,
+        # which is worth the wait only if these defaults would change how its rows are rendered.
         changes_rows = self.defaults.system or self.defaults.thinking.is_off
         return bool(self.chats and (changes_rows or not data.dataset))
 
@@ -434,7 +447,7 @@ class _BatchEncoder:
 
     A batch gives its examples, and a report of its own. The results are taken in the order of the
     batches, so neither the examples nor the report depend on how many processes there are.
-    `report` is the one that `encoder` has.
+    `report` must be the one in which `encoder` notes. It is emptied for a batch, and then restored.
     """
 
     encoder: Encoder[Any]

@@ -53,13 +53,15 @@ class Validation:
         data = data.model_copy(update={"paths": data.eval_paths})
         with self._naming_errors():
             self.files = file_sources(data.paths, base, self.report, TRAIN)
-            self._select(data, "", self.files)  # No split is selected, so the report lists all.
+            # A first pass selects no split, so that `seen` lists every split that the files have.
+            self._select(data, "", self.files)
             seen = DataReport()
             of_split(self.files, "", seen)
             with suppress(UserError):
                 deque(self._records(seen), maxlen=0)
-            self._select(data, next(iter(preferred_first(seen.other_splits)), TRAIN), self.files)
-            self._read()
+            split = next(iter(preferred_first(seen.other_splits)), TRAIN)
+            self._select(data, split, self.files)
+            self._index_records()
 
     def without_its_files(self, sources: list[Source], report: DataReport) -> list[Source]:
         """Returns the training sources without the validation files, which may share their
@@ -106,7 +108,8 @@ class Validation:
         self._reader = reader_for(self._task, self._data, self._tokenizer)
         self.sources = self._reader.data_files(of_split(files, split, DataReport()))
 
-    def _read(self) -> None:
+    def _index_records(self) -> None:
+        """Remembers the digest of each record, by which `leaves_out` recognizes its copies."""
         self._origins = {self._digest(each): each.origin for each in self._records(DataReport())}
 
     def _records(self, report: DataReport) -> Iterator[Record]:
@@ -148,10 +151,10 @@ class _SplitOfData(Validation):
         self.files = list(files)
         # Test rows often lack their answers, and no training is lost with them.
         self._select(data.model_copy(update={"skip_bad_rows": True}), split, files)
-        self._read()
+        self._index_records()
 
     def _records(self, report: DataReport) -> Iterator[Record]:
-        """Of data that is cut to `max_tokens`, this reads less than the training does."""
+        """Yields at most about one character for each token of `data.max_tokens`, if set."""
         room = self._data.max_tokens or math.inf
         return until_full(super()._records(report), num_characters, room)
 
@@ -177,7 +180,7 @@ def validation_in_data(
         sources = [*(replace(source, split=source.split or TRAIN) for source in mixed), *files]
         try:
             validation = _SplitOfData(data, split, sources, task, tokenizer)
-            next(validation.examples(task, tokenizer))
+            next(validation.examples(task, tokenizer))  # This raises if no row is usable.
         except UserError as error:
             report.skip(f'the split "{split}", which cannot be held out', one_line(error))
         else:
