@@ -1,6 +1,8 @@
-"""Reads rows from Parquet and Arrow files in small batches, as their author sees them.
+"""Reads rows from Parquet and Arrow files in small batches, and converts them to JSON's types.
 
-The names of classes come from the Parquet or Arrow file, and not from a dataset's card.
+Values appear as their author sees them: a float32 keeps its short form, and a date has no time. The
+library `datasets` describes each column by a *feature* in the file's metadata, such as ClassLabel
+or Image. The names of classes come from there, and not from a dataset's card.
 """
 
 import json
@@ -174,6 +176,7 @@ def _group_indexes(count: int, quota: Quota | None) -> list[int]:
 
 
 def _effort(batch: Any) -> int:
+    """Returns the work of reading a batch, as a number of bytes."""
     return int(max(batch.get_total_buffer_size(), ROW_BYTES_MIN * len(batch)))
 
 

@@ -72,7 +72,7 @@ class CsvLayout:
 
     @property
     def num_regular(self) -> int:
-        """The number of those rows that the delimiter divides like the header."""
+        """The number of rows as wide as the header, including itself. It is 0 for one column."""
         width = len(self.header.titles)
         return 1 + self.widths.count(width) if width > 1 else 0
 
@@ -112,7 +112,8 @@ def unknown_columns(head: str, layout: CsvLayout, shapes: Shapes, place: str) ->
     body = head.split("\n")[layout.header_lines.stop :]
     num_rows = sum(map(any, csv.reader(body, delimiter=layout.delimiter)))
     size = len(head.encode())
-    return NotDataError(place, cause, num_rows, size if size > CHUNK_BYTES // 4 else 0)
+    may_have_more_rows = size > CHUNK_BYTES // 4
+    return NotDataError(place, cause, num_rows, size if may_have_more_rows else 0)
 
 
 def csv_rows(
@@ -169,7 +170,9 @@ def _is_table(layout: CsvLayout, ending: str, shapes: Shapes) -> bool:
     if layout.header_lines.start and ending not in (".txt", ""):
         return False  # Only plain text may have a title above its table.
     is_known = layout.header.fit.is_known
-    if layout.num_regular < max(2 if is_known else 3, REGULAR_SHARE * (1 + len(layout.widths))):
+    rows_min = 2 if is_known else 3
+    num_rows = 1 + len(layout.widths)
+    if layout.num_regular < max(rows_min, REGULAR_SHARE * num_rows):
         return False
     has_phrase = any(len(title.split()) > NAME_WORDS_MAX for title in layout.header.titles)
     # Markdown draws its tables with "|".

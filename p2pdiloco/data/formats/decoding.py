@@ -1,6 +1,13 @@
-"""Turns a stream of bytes into text with plain line ends.
+"""Turns a stream of bytes into text with plain line ends. No byte is ever replaced or dropped.
 
-Text is UTF-8, or else in the encoding that chardet finds. No byte is ever replaced or dropped.
+A file is read as ASCII until a chunk shows that it is not. Its encoding is then the first of these:
+
+1. UTF-8, if the bytes are mostly valid UTF-8, and show no sign of UTF-16 or ISO 2022.
+2. UTF-8, UTF-16 or UTF-32, if chardet detects one of them.
+3. The spec's `data.encoding`.
+4. Any other guess of chardet, which is noted in the report.
+
+A file that chardet takes for binary is refused, even if `data.encoding` is set.
 """
 
 import codecs
@@ -37,7 +44,7 @@ class TextDecoder:
         chunk = stream.read(CHUNK_BYTES)
         for number in count():
             following = stream.read(CHUNK_BYTES)
-            if self._decoder is None and (_is_escaped(chunk) or not chunk.isascii()):
+            if self._decoder is None and not _is_plain_ascii(chunk):
                 self.encoding = self._encoding_of(chunk + following)
                 self._decoder = codecs.getincrementaldecoder(self.encoding)()
             is_last = not following
@@ -54,12 +61,13 @@ class TextDecoder:
             chunk = following
 
     def _encoding_of(self, sample: bytes) -> str:
-        """Returns the encoding of a file. `data.encoding` takes the place of a mere guess."""
-        if _is_mostly_utf8(sample) and not _is_escaped(sample):
+        """Returns the encoding of a file, by the order in the module's docstring."""
+        if _is_mostly_utf8(sample) and not _may_be_utf16_or_iso2022(sample):
             return "UTF-8"
         import chardet
 
-        if not _is_escaped(sample):  # Lines in ASCII would only dilute the evidence.
+        if not _may_be_utf16_or_iso2022(sample):
+            # Lines in ASCII would only dilute the evidence.
             sample = b"".join(line for line in sample.splitlines(True) if not line.isascii())
         found = chardet.detect(
             sample, prefer_superset=True, compat_names=False, no_match_encoding=None
@@ -115,8 +123,15 @@ def split_lines(chunks: Iterable[str], place: str) -> Iterator[str]:
         yield pending.lstrip(_BYTE_ORDER_MARK)
 
 
-def _is_escaped(sample: bytes) -> bool:
-    """Returns whether bytes in the range of ASCII may mean other text, as in UTF-16 or ISO 2022."""
+def _is_plain_ascii(chunk: bytes) -> bool:
+    return not _may_be_utf16_or_iso2022(chunk) and chunk.isascii()
+
+
+def _may_be_utf16_or_iso2022(sample: bytes) -> bool:
+    """Returns whether a sample has a NUL byte, or an escape sequence of ISO 2022.
+
+    These encodings write other scripts with bytes below 128, so such a file could pass for ASCII.
+    """
     return b"\0" in sample or b"\x1b$" in sample
 
 

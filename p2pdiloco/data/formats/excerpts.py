@@ -1,7 +1,8 @@
 """Takes a sample of a large text file's rows, in bounded time and memory.
 
-Only the reader's parsers tell where a row begins. A file with one row in each line is first cut
-down to lines from all over it. Any other file is parsed from its start, as far as its quota allows.
+If each line of the file is a row, `excerpt` first cuts the file down to the lines in evenly spaced
+*windows*. In any other file, only a parser can tell where a row begins. `sampled_rows` then parses
+it from its start, as far as its `Quota` allows.
 """
 
 import io

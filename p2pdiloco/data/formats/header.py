@@ -1,7 +1,9 @@
 """Finds the header among the parsed rows of a table, and names the cells below it.
 
-CSV files and workbooks share this. A row may be the header if it fills more cells than any above
-it since the last empty row, or if it has the columns that the spec names. `Fit` ranks those rows.
+CSV files and workbooks share this. Above the header there may be a title, comments, or a *heading*,
+whose merged cells group the columns. A row is a candidate if it fills more cells than any row above
+it since the last empty one, or if it has the columns that the spec names. `Fit` ranks the
+candidates.
 """
 
 import re
@@ -41,13 +43,14 @@ class Fit(NamedTuple):
     is_known: bool = False
     """Whether it has columns that the task reads."""
     is_no_title: bool = False
-    """Whether it reaches beyond the middle of most rows."""
+    """Whether it is more than half as wide as most rows. A title is narrower."""
     has_names: bool = False
     """Whether its cells are no numbers, and do not recur in their columns."""
     is_wide: bool = False
     """Whether it reaches as far as most rows."""
     heads_classes: bool = False
-    """Whether its short names stand right above a column of classes, unlike a note as wide."""
+    """Whether it has only short names, and a column below it has only repeating values. That tells
+    it from a note of the same width."""
 
 
 class Header(NamedTuple):
@@ -121,14 +124,13 @@ class _Repetition:
         self._half = (len(titles) - self._titles.count(None)) / 2
 
     def __call__(self, cells: Cells) -> bool:
-        return (
-            sum(map(eq, self._titles, map(str.lower, map(str.strip, cells)), strict=False))
-            > self._half
-        )
+        texts = map(str.lower, map(str.strip, cells))
+        num_equal = sum(map(eq, self._titles, texts, strict=False))
+        return num_equal > self._half
 
 
 def _candidates(rows: list[Cells], shapes: Shapes) -> Iterator[int]:
-    num_above = 0
+    num_above = 0  # the most filled cells in a row since the last empty row, comment or heading
     for index, row in enumerate(rows[:TITLE_ROWS_MAX]):
         num_filled = sum(map(bool, map(str.strip, row)))
         # A table of one column cannot be wider than its title.

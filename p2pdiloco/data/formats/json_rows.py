@@ -275,7 +275,11 @@ class _Cursor:
             yield key
 
     def first_items(self, count: int) -> list[JsonValue]:
-        """Takes the first items out of the next array. Its others are then the next value."""
+        """Consumes and returns up to `count` first items of the next array.
+
+        It then puts an opening bracket back, so that the remaining items are the next value. The
+        caller must read that with `items` or `rest_of_array`.
+        """
         self._expect("[")
         items: list[JsonValue] = []
         while len(items) < count and self.peek() != "]":

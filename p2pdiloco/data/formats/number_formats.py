@@ -225,6 +225,7 @@ def _filled(pattern: str, number: Decimal) -> str:
     pattern, num_groupings = _GROUPING.subn("", pattern)
     num_thousands = sum(map(len, _SCALING.findall(pattern)))
     pattern = _SCALING.sub("", pattern)
+    # Each percent sign multiplies by 100, and each trailing comma divides by 1000.
     number = number.scaleb(2 * pattern.count("%") - 3 * num_thousands)
     scientific_parts = _EXPONENT.fullmatch(pattern)
     if scientific_parts:
@@ -249,6 +250,7 @@ def _fixed(pattern: str, number: Decimal, *, is_grouped: bool = False) -> str:
 def _whole(pattern: str, digits: str, *, is_grouped: bool = False) -> str:
     """Fills the places before the point, from the right. The first takes all remaining digits."""
     pieces = _PLACE.split(pattern if _PLACE.search(pattern) else pattern + "#")
+    # The places are at the odd indexes. From the first 0 on, each must show a digit.
     num_required = len("".join(pieces[1::2]).lstrip("#?"))
     remaining = list(digits.lstrip("0").zfill(num_required))
     if is_grouped:

@@ -105,6 +105,7 @@ def sheet_rows(sheet: Any, size: UnpackedSize) -> Iterator[SheetRow]:
             num_cells = width + sum(min(width, len(each.columns)) for each in merged)
             size.add(LINE_BYTES + 8 * num_cells + sum(map(len, cells)))
             is_hidden = _is_hidden(parser.row_dimensions.pop(str(number), {}), "ht")
+            # A text that a merged cell has overwritten is no content of this row.
             if any(text.strip() and cells[column] is text for column, text in texts.items()):
                 merged_columns = frozenset(each.columns.start for each in merged)
                 yield SheetRow(number, cells, merged_columns, is_hidden, parser.hidden_columns)
@@ -120,7 +121,8 @@ class _Parser(WorkSheetParser):  # type: ignore[misc]
     def __init__(self, source: IO[bytes], sheet: Any) -> None:
         super().__init__(source, sheet._shared_strings, data_only=True, epoch=sheet.parent.epoch)
         self._code_of = cache(partial(_format_code, sheet))
-        # XlsxWriter, and so pandas, stores 0 for every formula and asks for a calculation.
+        # A formula has no result if its value is one of the stand-ins. XlsxWriter, and so pandas,
+        # stores 0 for every formula, and asks for a calculation when the file is opened.
         settings = sheet.parent._archive.read("xl/workbook.xml")
         self._stand_ins = (None, 0) if _ASKS_FOR_RESULTS.search(settings) else (None,)
 

@@ -72,6 +72,7 @@ def sheets(
         body = chain(head[num_above:], rows)
         if not (shapes.takes_any or shapes.matching(with_unnamed(header.names))):
             mismatches.append(shapes.mismatch(list(filter(None, header.titles))))
+            # Its rows count as bad rows only if they look like training data.
             is_other = split in EVALUATION_SPLITS or describes_data(sheet.title)
             is_lost = not is_other and _has_texts(head[num_above:])
             report.skip_table(mismatches[-1], where, _num_rows(sheet, body) if is_lost else 0)
@@ -104,7 +105,11 @@ def _note_columns(head: list[SheetRow], shapes: Shapes) -> set[int]:
 def _header(
     head: list[SheetRow], notes: set[int], num_columns: int, shapes: Shapes
 ) -> tuple[Header, int]:
-    """Returns the header of a sheet that declares `num_columns`, and the rows before its data."""
+    """Returns a sheet's header, and how many rows of `head` come before the data.
+
+    `head` has the sheet's first rows that are not empty, and `notes` the columns to ignore.
+    `num_columns` is the width that the sheet declares.
+    """
     # A column that the spec names by its position may be empty in all the first rows.
     unnamed = with_unnamed([""] * num_columns) if shapes.has_header else positions(num_columns)
     wanted = (number for number, name in enumerate(unnamed, 1) if name in shapes.columns)
@@ -150,7 +155,7 @@ def _visible_cells(
 
 
 def _has_texts(rows: list[SheetRow]) -> bool:
-    """Returns whether a column has other words in most rows, unlike those of a sheet of figures."""
+    """Returns whether some column has a distinct text in most rows, and not just figures."""
     columns = zip_longest(*(row.cells for row in rows), fillvalue="")
     texts = ({cell for cell in column if any(map(str.isalpha, cell))} for column in columns)
     return any(2 * len(each) > len(rows) for each in texts)
