@@ -1,8 +1,15 @@
-"""Holds out together the pieces of a split chat, and rows that share a picture, passage or chat.
+"""Keeps related rows on one side of the held-out split, so that evaluation sees nothing learnt.
 
-Each example carries digests of what it could share with others. Rows that are connected by such
-keys form a group. A key's first byte says whether the row names that subject, or whether it is
-guessed from the text and so could be an instruction.
+Rows are related in two ways:
+
+- They are the pieces of one chat that was split for its length. `GroupedRows` lets them count as
+  one row.
+- They share a picture, a passage or the start of a chat. `group_keys` gives each example a digest,
+  or *key*, of everything that it could share. Rows that are connected by keys form a *group*.
+  `Groups` extends the rows that were chosen for holding out by their groups.
+
+A key's first byte says where it comes from, because a shared text may be a mere instruction. Rows
+wait in a `Spool`, which is a temporary file, so they need not fit in memory.
 """
 
 import heapq
@@ -41,10 +48,11 @@ LINKS_MAX = 16
 """The longest chain of shared keys that is followed. Each link takes a pass over all keys."""
 
 _NAMED = b"n"
+"""The key of a subject that the row names, such as a picture or an id."""
 _IN_QUESTION = b"q"
+"""The key of a long text in a question. If many rows share it, they are reported as overlapping."""
 _GUESSED = b"g"
-
-
+"""The key of a chat's start or of its system message. If many rows share it, it is ignored."""
 _OPENING_DIGEST_BYTES = 16
 
 
@@ -94,10 +102,10 @@ class Groups:
             self._entries.add(_digest(row) + keys)
 
     def completed(self, chosen: list[bytes], spool: Spool) -> HeldOutRows:
-        """Returns the `chosen` rows with their groups, as far as those can be spared.
+        """Returns the `chosen` rows with their groups, as far as training can spare those.
 
-        A row whose group is too large stays in training, unless that holds for most of the rows.
-        Call this once.
+        A chosen row whose group is too large goes back to training. If that holds for most of them,
+        they are held out without their groups instead. Call this once, after all calls of `add`.
         """
         self._entries.flush()
         search = _GroupSearch(self._entries, spool.num_rows)
@@ -111,7 +119,10 @@ class Groups:
 
     @staticmethod
     def _spared(groups: list[list[bytes]], chosen: list[bytes], spool: Spool) -> list[bytes]:
-        """Returns the rows of the groups that fit, in turn, so that any prefix is varied."""
+        """Returns the rows of as many groups as `ROWS_FACTOR` allows. `groups` holds digests.
+
+        The first row of each group comes first, then each second row, so that any prefix is varied.
+        """
         if groups == [[_digest(row)] for row in chosen]:
             return chosen
         taken: set[bytes] = set()
@@ -216,6 +227,8 @@ class GroupedRows:
 
 @dataclass(slots=True)
 class _Group:
+    """A chosen row, and the rows that the search has reached from it so far."""
+
     entries: list[bytes]
     """For each row, its digest and then its keys. The chosen row comes first."""
     followed_keys: set[bytes] = field(default_factory=set)
@@ -224,6 +237,7 @@ class _Group:
 
     @property
     def open_keys(self) -> set[bytes]:
+        """The keys that the search has yet to follow."""
         if self.is_too_large:
             return set()
         return {key for entry in self.entries for key in _keys_of(entry)} - self.followed_keys
@@ -279,6 +293,7 @@ class _GroupSearch:
                     self._members[key].append(entry)
 
     def _follow(self, key: bytes, group: _Group) -> None:
+        """Adds the rows with this key to the group, unless the key is too common to link rows."""
         group.followed_keys.add(key)
         count = self._counts[key]
         is_instruction = count > INSTRUCTION_SHARE * self._num_rows

@@ -1,6 +1,8 @@
 """Chooses the rows to hold out for evaluation.
 
-Training must not see a held-out row, not even as a copy, and should lose little data.
+Training must not see a held-out row, not even as a copy, and should lose little data. `hold_out`
+therefore takes evenly spaced candidates, counts the copies of each in one pass over all rows, and
+keeps those with the fewest.
 """
 
 from bisect import bisect_left
@@ -84,6 +86,7 @@ class Copies:
         last_start = max(0, len(tokens) - _KEY_BYTES)
         starts = range(last_start + 1)
         index = self._index
+        # Keys are indexed at every `_STRIDE` bytes, so that many starts are tried at either end.
         ends = (*starts[:_STRIDE], *starts[_STRIDE:][-_STRIDE:])
         for start in [start for start in ends if tokens[start : start + _KEY_BYTES] in index]:
             key = tokens[start : start + _KEY_BYTES]
@@ -130,7 +133,7 @@ def hold_out(
     candidates = list(dict.fromkeys(spread(spool, count)))
     copies = Copies(candidates, tokens_of)
     occurrences = Counter[bytes]()
-    examples_taken = Counter[bytes]()
+    examples_taken = Counter[bytes]()  # what training would lose with a candidate and its copies
     num_examples = 0
     for row in spool:
         size = num_examples_of(row)

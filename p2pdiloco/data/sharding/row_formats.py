@@ -111,7 +111,7 @@ class RowFormat:
 
 
 class Continued(Example):
-    """A piece of a document that continues in the next example."""
+    """An example whose document goes on in the next one, so `pack` adds no separator."""
 
 
 class TreeRowFormat(RowFormat):

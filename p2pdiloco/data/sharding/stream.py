@@ -1,4 +1,9 @@
-"""A node's endless, resumable streams of examples from the shards that it holds."""
+"""A node's endless, resumable streams of examples from the shards that it holds.
+
+`RowStream` reads the shards in an order of the node's own, so two members may train on the same
+examples. `DealtStream` wraps it to avoid that: it reads the parts of the data that the core has
+assigned, or *dealt*, to this member. A stream's position is one integer, its `cursor`.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -45,6 +50,7 @@ class _DealtState[E]:
     begun: tuple[Span, ...] = ()
     """The blocks that the last batch has begun."""
     checksum: int = 0
+    """A sum over the blocks that have been read, so that reading them changes the cursor."""
 
 
 class RowStream[E]:
@@ -153,7 +159,8 @@ class DealtStream[E]:
     """A stream of the blocks that the core deals to the learner. It never waits.
 
     All members shuffle a shard in the same order and divide it into `SHARD_BLOCKS` blocks, so that
-    members with different blocks train on different examples. A span is a range of blocks.
+    members with different blocks train on different examples. Blocks are numbered through all
+    shards and epochs, as turn * `SHARD_BLOCKS` + block. A span is a range of those numbers.
 
     Blocks of a missing shard are postponed. When no block can be read, as before the first
     assignment, the examples come in the source's own order.
@@ -166,6 +173,7 @@ class DealtStream[E]:
         """This stream's cursor, the source's cursor and the state, as they were before the last
         batch."""
         self._begun: list[Span] = []
+        """The blocks that recent batches before the last one have begun."""
 
     @property
     def cursor(self) -> int:
