@@ -1,4 +1,10 @@
-"""Builds a conversation from a row: messages, or a prompt and its answer."""
+"""Builds a conversation from a row: messages, or a prompt and its answer.
+
+A row's `shape` names the columns that hold it, such as ("messages",) or ("question", "answer").
+Other columns may add a system message, tools, a context or a history. `is_pair` says that the row
+is one side of a preference pair. *Remarks* are the sentences for the report on what was changed or
+left out.
+"""
 
 import re
 from dataclasses import replace

@@ -59,6 +59,9 @@ class ChatSplitter:
 
     `count_tokens` measures a piece. It gets none with more than `characters_max` characters or
     `length` messages, so the work on an answer does not grow with the chat.
+
+    In the methods, a piece is given by `start`, an index into `_starts`, and by `end`, the index of
+    the first message after it.
     """
 
     def __init__(
@@ -147,6 +150,7 @@ class ChatSplitter:
         return self._measured[start, end]
 
     def _is_huge(self, start: int, end: int) -> bool:
+        """Returns whether a piece is so far beyond the length that it is not measured."""
         if sum(map(len, self._runs(start, end))) > self._length:
             return True
         return self._num_characters(start, end) > self._characters_max

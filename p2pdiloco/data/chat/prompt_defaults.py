@@ -3,6 +3,14 @@
 The defaults are a few lines of Jinja around the template's own text, so every program that applies
 the template gets them. The lines use only Jinja features that published templates use, since
 llama.cpp and others have their own renderers.
+
+`with_defaults` writes them, and `defaults_in` reads them back. The result has this layout, in which
+each part but the template's own text is optional:
+
+    _BEGIN, the lines for the system message, the switches and the opening, _END
+    _BEGIN_CHAT
+    the template's own text, and _WRITE_OPENING
+    _END_CHAT, the lines that add empty think blocks, _WRITE_CHAT
 """
 
 import copy

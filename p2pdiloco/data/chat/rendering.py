@@ -9,8 +9,9 @@ message, and which messages it left out. A turn runs from the end of the generat
 the end-of-turn token. Content is never searched for role headers, and a template may rewrite or
 move earlier messages.
 
-Most chats need only the first rendering. Their text equals a frame, which is the rendering of
-markers alone, filled with their messages.
+Most chats need only the first rendering. For each order of roles, the template is rendered once
+with markers in place of all text, which gives a *frame* such as "<user>{0}</s><bot>{1}</s>". If a
+chat's text equals that frame filled with its messages, their positions follow from their lengths.
 
 The delimiters of a plain answer are found by rendering short test chats. A turn that follows a
 user's message and the usual header is located from those alone. Any other turn, and any turn with
@@ -116,7 +117,8 @@ class RenderedChat:
     conversation: Conversation
     text: str
     positions: dict[str, int]
-    """The first position that each marker would have in `text`."""
+    """The first position that each marker would have in `text`. For a message's marker, that is
+    where its content ends."""
 
     def shows(self, index: int) -> bool:
         """Returns whether the text has the content of this message, or that content is blank."""
@@ -243,10 +245,10 @@ class ChatTemplate:
         return text if has_end else text + ending
 
     def marks(self) -> TemplateMarks:
-        """Finds how chats begin, with and without a system message.
+        """Returns the texts by which data that is already in this template can be recognized.
 
-        An opening ends with its first line or added token, since a date or a default system
-        message may follow.
+        They are the ways in which a chat begins, with and without a system message. Each is cut
+        after its first line or added token, since a date or a default system message may follow.
         """
         bos = self._tokenizer.bos_token or ""
         question: Message = {"role": "user", "content": _marker(0)}
@@ -297,6 +299,7 @@ class ChatTemplate:
         """
         conversation = chat.conversation
         if conversation.is_rendered:
+            # It has two messages, and the answer is all that follows the first.
             yield 1, [(len(_content(conversation.messages[0])), len(chat.text.rstrip()))]
             return
         delimiters = self._delimiters(conversation.tools)
@@ -438,7 +441,8 @@ class ChatTemplate:
             text = self._render(messages, None)
         except UnusableChatError:
             return []
-        following = [*(places.get(marker, (0, "")) for marker in _MARKER.findall(text)), (0, "")]
+        no_value = (0, "")
+        following = [*(places.get(marker, no_value) for marker in _MARKER.findall(text)), no_value]
         return [
             (piece, *place) for piece, place in zip(_MARKER.split(text), following, strict=True)
         ]
@@ -558,7 +562,11 @@ class ChatTemplate:
         return _align(chat, partial)
 
     def _prompt(self, messages: list[Message], tools: Tools) -> str:
-        """Renders all that precedes the next answer, even if there is no generation prompt."""
+        """Renders all that precedes the next answer.
+
+        That is the template's prompt. If the template has no generation prompt, or refuses to write
+        one here, it is the text before an answer in a finished chat.
+        """
         marker = _marker(len(messages))
         answered = self._render([*messages, {"role": "assistant", "content": marker}], tools)
         before = answered.partition(marker)[0]

@@ -4,7 +4,9 @@ That precedes any rendering. Examples are rendered with those defaults, and expo
 model is therefore asked as it was trained.
 
 A template's generation prompt may open or close a think block, and a variable may switch that. Many
-templates also write an empty think block in a prompt, but none before the earlier answers.
+templates also write an empty think block in a prompt, but none before the earlier answers. What a
+template does is found by rendering short test chats. A *setting* is a `Thinking`, which says how
+the template is to be changed.
 """
 
 from collections import Counter, deque
@@ -62,9 +64,10 @@ class ChatTally:
             yield chat
 
     def defaults(self, tokenizer: PreTrainedTokenizerBase) -> PromptDefaults:
-        """Returns the defaults that the chats call for. Without any, the template keeps its own.
+        """Returns the defaults that the chats call for. Without chats, the template keeps its own.
 
-        The system message is the one that nine chats in ten have. Thinking is on if any reasons.
+        The system message is the one that nine chats in ten have. Thinking is on if any answer has
+        reasoning.
         """
         earlier = defaults_in(tokenizer)
         if not (self._num_chats and tokenizer.chat_template):
@@ -130,6 +133,7 @@ def thinking_off(tokenizer: PreTrainedTokenizerBase) -> Thinking:
     thinking = without_think_block(tokenizer)
     opening = _after_question(_test_chat_text(tokenizer, thinking, _ASKED))
     header = _after_question(_test_chat_text(tokenizer, thinking, _CONTINUED))
+    # What a prompt has beyond the header of an earlier answer is an empty think block.
     empty_block = opening.removeprefix(header)
     is_fillable = empty_block.strip() not in ("", GEMMA_EMPTY_BLOCK)
     if header.strip() and opening.startswith(header) and is_fillable:

@@ -78,8 +78,8 @@ class ChatSequencer:
             return [whole]
         if _is_plain(chat.conversation) and self._is_stable(chat.conversation):
             return [whole]
-        shared: list[Span] = []
-        own: list[ChatSequence] = []
+        shared: list[Span] = []  # the answers that are learnt in the finished chat
+        own: list[ChatSequence] = []  # the sequences of all other answers
         for count, (index, spans) in enumerate(self._template.answers(chat)):
             if end is not None and spans[0][0] > end:
                 break
@@ -105,14 +105,16 @@ class ChatSequencer:
     def _is_stable(self, conversation: Conversation) -> bool:
         """Returns whether a plain chat of this kind begins with the prompts of all its answers.
 
-        A test chat tells that. It saves a rendering for each answer, whose cost is quadratic.
+        One test chat of each kind decides that. Rendering the prompt of every answer instead would
+        take quadratic time.
         """
         has_system = conversation.messages[0]["role"] == "system"
         has_calls = any(message.get("tool_calls") for message in conversation.messages)
         kind = has_system, has_calls, bool(conversation.tools)
         if kind not in self._known_stable:
             reply = [_CALL, _RESULT, _ANSWER] if has_calls else [_ANSWER]
-            messages = [_SYSTEM] * has_system + [_QUESTION, *reply, _NEXT_QUESTION, *reply]
+            system = [_SYSTEM] if has_system else []
+            messages = [*system, _QUESTION, *reply, _NEXT_QUESTION, *reply]
             test_chat = Conversation(messages, "", conversation.tools)
             self._known_stable[kind] = self._begins_with_prompts(test_chat)
         return self._known_stable[kind]
@@ -182,7 +184,7 @@ def _is_plain(conversation: Conversation) -> bool:
 
 
 def _append(sequences: list[ChatSequence], new: ChatSequence) -> None:
-    """Appends a sequence. It takes over the one before if it continues that, as in a tool loop."""
+    """Appends a sequence, or merges it with the last if it continues that, as in a tool loop."""
     if sequences and new.text.startswith(sequences[-1].text):
         earlier = sequences.pop()
         new = replace(new, spans=[*earlier.spans, *new.spans])

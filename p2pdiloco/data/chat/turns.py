@@ -2,6 +2,10 @@
 
 It reads the forms of OpenAI, Anthropic, Gemini, ShareGPT and LLaMA-Factory. A message's content is
 text, or a list of parts.
+
+A message or a part may have a *mark*, such as `weight: 0`, which says whether it is learnt. Text is
+therefore collected as `Piece`s, which pair a string with that flag. *Remarks* are the sentences for
+the report on what was changed or left out.
 """
 
 import json
@@ -155,6 +159,7 @@ def read_content(value: JsonValue, *, is_tool: bool = False) -> Content:
 
 
 def _continues(last: Turn, call: Turn) -> bool:
+    """Returns whether `call` has no text, and is an assistant's message that can join `last`."""
     has_text = any(call.message.get(key) for key in ("content", *REASONING_KEYS))
     is_alike = last.role == call.role == "assistant" and last.is_learnt == call.is_learnt
     return is_alike and not has_text
