@@ -110,7 +110,7 @@ class Judge:
         return np.flatnonzero(is_key).tolist()
 
     def key_inputs(self) -> list[int]:
-        """Returns the added tokens that the data's own text gives the model to read."""
+        """Returns the added tokens that occur in the model's input, apart from template markup."""
         return [token for token in self._own_ids if self._is_read[token]]
 
     def warnings(
@@ -188,6 +188,7 @@ class _TargetChecks:
 
     def _exchange(self, example: Example) -> _Exchange:
         """Returns the tokens before one of the example's answers, and that answer."""
+        # The mask changes at the start and at the end of each answer, so the edges come in pairs.
         edges = np.flatnonzero(np.diff(example.is_target, prepend=False, append=False))
         if not len(edges):
             return np.empty(0, np.int64), np.empty(0, np.int64)
@@ -225,7 +226,10 @@ class _TargetChecks:
 
 
 def _added_outside_template(tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """Returns the added tokens that are not markup, whose meaning a model can tell by its place."""
+    """Returns the added tokens that are neither special tokens nor in the chat template.
+
+    Those others are markup, whose meaning a model can tell by its place.
+    """
     named = [name for name in tokenizer.special_tokens_map.values() if isinstance(name, str)]
     markup = f"{tokenizer.chat_template} {named}"
     added = tokenizer.added_tokens_decoder
@@ -245,9 +249,10 @@ def _placeholder_in(answer: str, context: str) -> str | None:
 
 
 def _is_copy(context: str, answer: str) -> bool:
-    """Returns whether the answer repeats the last line of the question, and begins within it.
+    """Returns whether the answer copies the end of the question.
 
-    An answer that is merely taken from a passage does not.
+    It must contain the question's last long line, and all before that must be in the question too.
+    An answer that is merely taken from a passage is therefore no copy.
     """
     lines = (line.strip() for line in _LINE_BREAK.split(context))
     texts = [line for line in lines if len(line) >= COPY_CHARACTERS_MIN]

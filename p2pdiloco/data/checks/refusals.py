@@ -40,7 +40,11 @@ def require_few_bad_rows(data: DataSpec, report: DataReport) -> None:
 
 
 def _answer_numbers(report: DataReport) -> AnswerNumbers | None:
-    """Returns the one reading of numeric answers that all rows allow, or None if there are none."""
+    """Returns how to read the numbers that answer multiple choices, or None if there are none.
+
+    They may be a choice's text, or count from 0 or from 1. Raises UserError unless the rows allow
+    only one of these readings, or allow the text and no other reading that contradicts it.
+    """
     found = report.answer_numbers
     if not found.column:
         return None
@@ -49,7 +53,7 @@ def _answer_numbers(report: DataReport) -> AnswerNumbers | None:
     ]
     rivals = [found.rivals_of_text[each] for each in readings if each in found.rivals_of_text]
     if len(readings) == 1 or ("text" in readings and not rivals):
-        return readings[0]
+        return readings[0]  # If "text" is among them, it is the first.
     doubt = f"no row tells whether it counts from 0 or from 1, as in {found.first_place}"
     if "text" in readings:
         doubt = f"it may as well be the text of another choice, as in {rivals[0]}"

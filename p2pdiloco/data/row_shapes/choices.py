@@ -7,8 +7,9 @@
     A. red
     B. blue
 
-No single row tells whether such a number counts from 0 or from 1, or is itself a choice. Each row
-therefore notes which readings it rules out, and `checks/refusals.py` decides on all rows.
+In this module, a *mark* is the letter or label before a choice. A number has three *readings*: it
+counts from 0, it counts from 1, or it is itself a choice's text. No single row tells which holds.
+Each row therefore notes which it rules out, and `checks/refusals.py` decides on all rows.
 """
 
 import re
@@ -139,7 +140,11 @@ def _mark_at(
     report: DataReport,
     origin: str,
 ) -> str | None:
-    """Returns the mark of the choice that a number points to, or None if it is learnt as it is."""
+    """Returns the mark of the choice that a number points to, or None if it is learnt as it is.
+
+    `numbers` is the reading that the spec sets. Without one, the first reading that fits is used,
+    and the report gets what this row shows about each.
+    """
     number = _NUMBER.fullmatch(answer)
     if not number:
         return None

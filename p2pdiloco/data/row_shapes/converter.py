@@ -1,4 +1,10 @@
-"""Turns a parsed row of any file format into a document or a conversation, by its `Layout`."""
+"""Turns a parsed row of any file format into a document or a conversation, by its `Layout`.
+
+A row's *shape* is a set of columns that makes a record, such as ("question", "answer"). Its layout
+adds the use of every other column; see `rows.py`. *Marks* are columns that say whether a row is
+learnt, and *remarks* are sentences for the report. In a multiple choice, `lines` is the list of
+choices that is appended to the question.
+"""
 
 import json
 import re
@@ -58,7 +64,9 @@ EMPTY_TEXT = "the text is empty"
 PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
 """Text that stands for a picture, a video or a recording."""
 
-_MARKED = Change("choices are shown with their marks, and an answer's number becomes its mark")
+_CHOICES_SHOWN = Change(
+    "choices are shown with their marks, and an answer's number becomes its mark"
+)
 
 
 class RowConverter:
@@ -73,7 +81,7 @@ class RowConverter:
         self._place = place
         self._how = how
         self._described: set[tuple[str, ...]] = set()
-        """The combinations of used columns so far. There is none until a row has had a shape."""
+        """The combinations of used columns that the report has been told of."""
         self._note_layout = lru_cache(LAYOUTS_REMEMBERED)(self._note_new_layout)
         self._has_message_answers = False
         """Whether an answer has been a list of messages. An empty list is then a missing answer."""
@@ -102,16 +110,16 @@ class RowConverter:
                 place = f"{origin} ({error.subject})" if error.subject else origin
                 pending.append((str(error), place))
                 num_bad += 1
-                if not (self._described or isinstance(row, RowError)):
+                if not (self._has_seen_a_shape or isinstance(row, RowError)):
                     unknown_bytes += json_size(row)
                 place_in_file = place.removeprefix(f"{self._place}, ")
                 first_error = first_error or f"{place_in_file}: {error}"
-                may_go_on = self._shapes.skips_bad_rows and self._described
+                may_go_on = self._shapes.skips_bad_rows and self._has_seen_a_shape
                 if num_bad >= BAD_ROWS_MAX and num_bad > num_good and not may_go_on:
                     break
                 continue
             finally:
-                while pending and self._described:
+                while pending and self._has_seen_a_shape:
                     self._report.num_rows += 1
                     self._report.skip_bad_row(*pending.pop(0))
             if isinstance(record, Document) and not record.text.strip():
@@ -120,7 +128,7 @@ class RowConverter:
                 num_good += 1
                 self._report.num_rows += 1
                 yield record
-        if not self._described:
+        if not self._has_seen_a_shape:
             sample_bytes = unknown_bytes if num_bad >= BAD_ROWS_MAX else 0
             raise _without_records(self._place, first_error, num_bad, sample_bytes)
         if num_bad > num_good and not self._shapes.skips_bad_rows:
@@ -128,6 +136,11 @@ class RowConverter:
                 f"{self._place}: {num_bad:,} of the {num_bad + num_good:,} rows read cannot be "
                 f"used. The first is {first_error}\n{ACCEPT_BAD_ROWS}"
             )
+
+    @property
+    def _has_seen_a_shape(self) -> bool:
+        """Whether any row so far had a known shape, even if it was bad in another way."""
+        return bool(self._described)
 
     def _record(self, row: JsonValue | RowError, origin: str) -> Record:
         """Converts one row and notes what it leaves out. Raises RowError if it cannot be learnt."""
@@ -207,7 +220,7 @@ class RowConverter:
             cells, lines = with_choices(
                 cells, layout.inputs, choices, numbers, self._report, origin
             )
-            remarks.append(_MARKED)
+            remarks.append(_CHOICES_SHOWN)
         content, column, lines = self._question_cells(cells, layout, choices, lines)
         shape: tuple[str, ...] = (column,)
         if layout.answer:
@@ -315,8 +328,10 @@ class RowConverter:
         if layout.is_chat and isinstance(chosen, Conversation):
             answered = with_other_answer(chosen, cells[column], column)
             if answered:
-                remarks += answered[1]
-                return self._shapes.template.flagged(answered[0])[0]
+                chat, about_answer = answered
+                remarks += about_answer
+                rejected, _ = self._shapes.template.flagged(chat)
+                return rejected
         swapped = cells | {layout.shape[-1]: cells[column]}
         return self._content(swapped, layout, choices, chosen.origin, remarks)
 
@@ -350,7 +365,7 @@ def _require_no_media(chat: Conversation, cells: Cells, layout: Layout) -> None:
 def _with_subjects(chat: Conversation, cells: Cells, layout: Layout) -> Conversation:
     """Adds the passages that the model reads, and any id of the row's chat or document."""
     texts = [str(cells[name]) for name in layout.passages]
-    # A single word is as often a filler.
+    # A single word, such as "none", is often a filler that unrelated rows share.
     passages = [text for text in texts if " " in text.strip() or not text.isascii()]
     ids = [str(cells[name]) for name in layout.ids if not is_blank(cells[name])]
     return replace(chat, subjects=(*passages, *ids)) if passages or ids else chat

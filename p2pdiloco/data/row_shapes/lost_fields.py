@@ -69,6 +69,13 @@ def content_of(record: Record | str | None) -> JsonValue:
 
 
 class _Comparison:
+    """Decides which texts of a row's `source` fields occur in the `kept` texts of its record.
+
+    A text is found if it equals a kept text, or lies inside one that no source text equals. Longer
+    texts are searched first, and each match is cut out, so that a short text is not found inside
+    another field's text.
+    """
+
     def __init__(self, source: JsonValue, kept: Collection[str]) -> None:
         self._text = "\0".join(kept)
         self._num_searched = 0
@@ -86,6 +93,7 @@ class _Comparison:
                 self._found.add(text.strip())
 
     def lost_in(self, value: JsonValue, path: str, depth: int) -> list[str]:
+        """Returns the paths of the lost fields in a value, or just `path` if all are lost."""
         if not isinstance(value, list | dict):
             return self._lost_value(as_text(value, path), path, depth)
         num_found_before = self._num_found

@@ -4,7 +4,9 @@
     becomes
     {"context": S, "question": Q, "answer": A}
 
-Each new row inherits the other columns. The survey and the reader both see only the result.
+Each new row inherits the other columns. Both the choice of a new run's columns and the reader see
+only the result. A column is *named* if the spec names it for learning. `_Flattener._flat` lists the
+forms of nesting in the order in which they are tried.
 """
 
 from collections import Counter
@@ -69,7 +71,10 @@ _LISTED_ANSWERS = Omission(
 
 
 class RowOfDocument(dict[str, JsonValue]):
-    """A row that was nested beside a column `text`. Unless named, it gives way to that document."""
+    """A flat row that was nested in a row with a column `text`.
+
+    The reader would learn only that text, unless the spec names this row's columns.
+    """
 
 
 def flat_rows(rows: Iterable[Row], shapes: Shapes, report: DataReport) -> Iterator[Row]:
@@ -114,6 +119,8 @@ def has_subject(row: Cells) -> bool:
 
 
 class _Flattener:
+    """Takes one row apart, and collects remarks for the report on what that leaves out."""
+
     def __init__(self, shapes: Shapes) -> None:
         self._shapes = shapes
         self.remarks: list[str] = []
@@ -142,6 +149,16 @@ class _Flattener:
         return [RowOfDocument(each) for each in flat] if is_document else flat
 
     def _flat(self, cells: Cells) -> list[Cells]:
+        """Returns the flat rows of an object, by the first of these forms that it has.
+
+        1. It has the named columns already.
+        2. It has a list of questions beside a list of answers.
+        3. It has one question, whose answer may be wrapped in a list or an object.
+        4. Some columns hold objects with questions. Each of those is flattened in turn.
+        5. It has only objects of plain values, whose keys become its columns.
+
+        A picture with several captions gives a row for each.
+        """
         cells = self._without_annotations(cells)
         if self._shapes.matching_named(cells):
             return _one_per_caption(cells) if any(map(self._is_named, CAPTIONS)) else [cells]
@@ -288,7 +305,7 @@ class _Flattener:
 
 
 def _lacks_answer(cells: Cells, shapes: Shapes) -> bool:
-    """Returns whether the answer is empty. That is no matter if another column is learnt."""
+    """Returns whether the answer is empty, unless the spec names another column to learn."""
     named = shapes.matching_named(cells)
     learnt = named[0][-1] if named else "answer"
     return learnt in ANSWERS and learnt in cells and is_blank(cells[learnt])
@@ -350,12 +367,18 @@ def _is_id(name: str) -> bool:
 
 
 def _may_hold_the_answer(name: str) -> bool:
-    """Beside such a column, `answers` may list the options of a multiple choice."""
+    """Returns whether a column is named like an answer, a solution or a class.
+
+    Beside such a column, `answers` may list the options of a multiple choice.
+    """
     return name in COMPLETIONS or bool(SOLUTION_NAME.fullmatch(name) or CLASS_NAME.fullmatch(name))
 
 
 def _is_exchange(cells: Cells) -> bool:
-    """`input` with `output` does not count, since those may be the test cases of a program."""
+    """Returns whether a row has both a question and an answer under usual names.
+
+    `input` with `output` does not count, since those may be the test cases of a program.
+    """
     has_question = any(name in cells for name in PROMPTS if name != "input")
     return has_question and not cells.keys().isdisjoint(COMPLETIONS)
 

@@ -107,7 +107,7 @@ def option_lines(options: Mapping[str, str]) -> str:
 
 
 def _are_consecutive(labels: list[str]) -> bool:
-    """Labels are consecutive, unlike the initials of "E. coli" and "S. aureus"."""
+    """Returns whether labels are consecutive, unlike the initials of "E. coli" and "S. aureus"."""
     ranks = sorted(int(each) if each.isdigit() else ord(each.upper()) for each in labels)
     return all(b == a + 1 for a, b in pairwise(ranks))
 

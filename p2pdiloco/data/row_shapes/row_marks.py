@@ -1,11 +1,15 @@
-"""Reads the marks of a whole row, and decides whether its `label` is one.
+"""Reads a row's *marks*, the columns that say whether it is learnt, and judges its `label`.
 
-True and false are verdicts, as in data for KTO. Any other label is taken for a class, and noted in
-the report. `require_clear_labels` then refuses the data if all its labels leave a doubt.
+A `label` may be a *verdict* on the answer, as in data for KTO, where false means that the row is
+not learnt. It may also be a *class*, which does not affect that. Unless `data.label_means` says
+which, true and false are taken for verdicts, and any other label for a class. Each label is noted
+in the report, and `require_clear_labels` refuses the data if all of them together leave a doubt.
 
-Labels are classes if their answers state them, if they are numbers besides 0 and 1, or if they are
-three or more words of which none says no. Anything else that says no leaves a doubt, and so do two
-unknown words. True and false do too, if there is a third value or if each comes with one answer.
+- Labels are clearly classes if the answers contain them, if they include numbers besides 0 and 1,
+  or if they are three or more words of which none says no.
+- There is a doubt if any other label says no, such as 0 or "bad", or if one of just two labels is
+  an unknown word.
+- True and false leave a doubt if there is a third label, or if each has one answer of its own.
 """
 
 import re

@@ -1,8 +1,9 @@
 """Decides by one rule what each column of a row is for, in every task.
 
-A row's *shape* is the first set of columns that it has, such as ("question", "answer"): of those
-that the spec names, or else of the usual ones. A shape of one column holds a text or a whole chat.
-In a longer one, the last column is the answer and the others are the prompt.
+A *shape* is a set of columns that makes a record, such as ("question", "answer"). The spec may name
+shapes, and otherwise a list of usual ones applies. A row gets the first shape whose columns it has.
+A shape of one column holds a text or a whole chat. In a longer one, the last column is the answer
+and the others are the prompt.
 
 The other columns get their use from their names: `system` or `tools` joins the conversation,
 `weight` marks whether the row is learnt, and `rejected` makes it a pair. The rest is left out.
@@ -77,7 +78,7 @@ class Kind(IntFlag):
     RENDERED = auto()
     """Its text, or its first message, is already in the chat template."""
     YES_OR_NO = auto()
-    """It is in a column `rejected`, which may be a mere flag."""
+    """A yes or no in a column `rejected`, which is then a flag and not a pair's worse answer."""
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -144,8 +145,8 @@ class Shapes:
 
     If the spec names columns, their shapes (`named`) replace the usual ones.
 
-    With `are_tasks`, rows are the tasks of RL. Their shapes then end before the answer, and every
-    column is read. As in TRL, a column `prompt` comes first.
+    With `are_tasks`, rows are the problems of an RL run, which have no answer to learn. Their
+    shapes then end before the answer, and every column is read. As in TRL, `prompt` comes first.
     """
 
     takes_any = False
@@ -352,7 +353,7 @@ class Shapes:
             names.append("history")
             if not (self.named or Kind.MESSAGES in first):
                 names.extend(CONTEXTS)
-        # The reader of pictures has taken them out of their column.
+        # A column of pictures is used too. It is empty by now, as the pictures were taken out.
         names += [name for name in self.pictures if kinds.get(name) == Kind.EMPTY]
         return tuple(name for name in names if name in kinds and name not in (*inputs, answer))
 

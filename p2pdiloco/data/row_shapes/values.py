@@ -61,7 +61,7 @@ def gap_in(cell: JsonValue, column: str, *, nan_is_text: bool) -> str | None:
     """Says what a cell holds in place of a value. Raises RowError for a value that is no text."""
     if isinstance(cell, NoText):
         problem = f"column {shown(column)} holds {cell.content}"
-        if cell:
+        if cell:  # Only an empty stand-in counts as a missing value.
             raise RowError(problem)
         return problem
     if isinstance(cell, str) and not nan_is_text and _MISSING.fullmatch(cell.strip()):
@@ -107,8 +107,8 @@ def without_filled_nulls(cells: Cells) -> tuple[Cells, list[str]]:
     in_calls = list(_null_keys(calls))
     if not (in_tools or in_calls):
         return cells, []
-    # No author gives a user's message or a text the call null, or a parameter the schema null.
-    # Nor does one give a call an argument that the row's tools lack.
+    # Each of these shows that a program has filled in the keys: a user's message or a text has a
+    # key for calls, a parameter's schema is null, or a null argument is unknown to the row's tools.
     questions = [each for each in messages if each.get("role") == "user"]
     texts = [each for each in parts if each.get("text")]
     is_filled = (
@@ -121,9 +121,8 @@ def without_filled_nulls(cells: Cells) -> tuple[Cells, list[str]]:
     )
     if not is_filled:
         return cells, []
-    return {name: _with_clean_calls(name, value) for name, value in parsed.items()}, [
-        _NULLS_REMOVED
-    ]
+    cleaned = {name: _with_clean_calls(name, value) for name, value in parsed.items()}
+    return cleaned, [_NULLS_REMOVED]
 
 
 def _leaves(value: JsonValue) -> Iterator[JsonValue]:

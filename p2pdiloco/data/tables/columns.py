@@ -3,9 +3,12 @@
 The result is a set of keys for the spec's [data] table, for an owner's run or a member's files.
 Columns that the reader knows by name, such as `question` and `answer`, need no keys.
 
-One rule serves answers, labels, preference pairs and pictures. A role goes to the column that the
-owner names, else to the one with a usual name, else to the likeliest one by the traits in
-`table.py`. The owner must confirm the choice if a column that it leaves out could have a role too,
+The *roles* are the inputs and the answer, or the inputs and the two *sides* of a preference pair.
+One rule serves answers, labels, pairs and pictures. A role goes to the column that the owner names,
+else to the one with a usual name. A role that is still *open* then goes to the likeliest column by
+the traits in `table.py`.
+
+The owner must confirm the choice if a column that it leaves out, a *rival*, could have a role too,
 if the guessed columns could swap their roles, or if one of them is mostly empty.
 
 The choice is written into the new spec. Reading the data never guesses, so that a spec keeps its
@@ -123,7 +126,7 @@ def choose_about_pictures(table: Table, shape: tuple[str, ...], named: Keys) -> 
     may_ask = len(free) > roles.answers.count(None) and any(c.is_named_prompt for c in free)
     if roles.inputs is None and not may_ask:
         roles = replace(roles, inputs=[])
-    choice = _fill(table, roles, named, shape)
+    choice = _fill_open_roles(table, roles, named, shape)
     is_clear = choice.is_clear and "completion_column" in choice.keys
     return ColumnChoice(named | choice.keys | texts, is_clear)
 
@@ -248,12 +251,12 @@ def _choose_by_rule(
         whole = ColumnChoice() if shape else _choose_whole_column(table)
         if whole:
             return whole
-    return _fill(table, roles, named, shape)
+    return _fill_open_roles(table, roles, named, shape)
 
 
 @dataclass(frozen=True, slots=True)
 class _Roles:
-    """The columns of each role. An open role has none."""
+    """The columns of each role. None stands for a role that is still open."""
 
     inputs: list[str] | None
     """It is empty if the answers hold the prompt, or if a picture is all of the input."""
@@ -291,17 +294,25 @@ def _known_roles(table: Table, shape: tuple[str, ...], named: Keys, wants_pairs:
     return _Roles(inputs, answers)
 
 
-def _fill(table: Table, known: _Roles, named: Keys, shape: tuple[str, ...]) -> ColumnChoice:
-    """Gives each open role its likeliest column, the answers first."""
+def _fill_open_roles(
+    table: Table, known: _Roles, named: Keys, shape: tuple[str, ...]
+) -> ColumnChoice:
+    """Gives each open role its likeliest column, and judges whether that choice is clear.
+
+    The answers are chosen first, then the prompt, and then any further inputs. Throughout, `spare`
+    holds the columns that have no role yet, and `free` those of them that could be learnt. `shape`
+    has the columns that the reader would take by their usual names.
+    """
     spare = _spare_columns(table, known)
     free = [each for each in spare if each in table.learnable_columns]
     num_open = known.answers.count(None)
     needs_input = known.inputs is None and not known.are_pairs
+    num_needed = num_open + 1 if needs_input else num_open
     # Columns such as `author` count only if a role would otherwise stay open.
     main = [each for each in free if not each.is_note]
-    free = main if len(main) >= num_open + needs_input else free
+    free = main if len(main) >= num_needed else free
     new_answers = _likeliest_answers(free, num_open, are_sides=known.are_pairs)
-    if len(new_answers) < num_open or len(free) < num_open + needs_input:
+    if len(new_answers) < num_open or len(free) < num_needed:
         return ColumnChoice(named)
     unplaced = iter(new_answers)
     answers = [name or next(unplaced).name for name in known.answers]
@@ -330,7 +341,10 @@ def _fill(table: Table, known: _Roles, named: Keys, shape: tuple[str, ...]) -> C
 
 
 def _spare_columns(table: Table, known: _Roles) -> list[Column]:
-    """Returns the columns without a role, but for bookkeeping, notes and an answer's choices."""
+    """Returns the columns that have no role yet.
+
+    That excludes bookkeeping such as ids, comments on the answers, and the choices of a question.
+    """
     answers = [each.name for each in table.columns if each.is_named_answer]
     choices = (_choice_columns(table, name) for name in filter(None, known.answers + answers))
     taken = {*(known.inputs or ()), *known.answers, "history", *chain.from_iterable(choices)}
@@ -349,7 +363,10 @@ def _choice_columns(table: Table, answer: str) -> set[str]:
 
 
 def _likeliest_answers(columns: Sequence[Column], count: int, *, are_sides: bool) -> list[Column]:
-    """Returns the columns most like answers, or else the last. The worse side comes second."""
+    """Returns the `count` columns that are most like answers. In a tie, the later one wins.
+
+    Of a pair's two sides, one that is named like the worse answer comes second.
+    """
     if are_sides:
         texts = [each for each in columns if each.is_prose] or columns
         columns = [each for each in texts if not each.is_named_prompt]
@@ -362,7 +379,8 @@ def _likeliest_answers(columns: Sequence[Column], count: int, *, are_sides: bool
             column.name in (*PASSAGES, "text"),
             not column.is_answer,
         )
-        return *(() if are_sides else unlike), -columns.index(column)
+        later_first = -columns.index(column)
+        return (later_first,) if are_sides else (*unlike, later_first)
 
     best = sorted(columns, key=rank)[:count]
     return sorted(best, key=lambda each: (bool(WORSE_WORD.search(each.name)), columns.index(each)))
@@ -394,7 +412,7 @@ def _may_hold_json(column: Column) -> bool:
 
 
 def _is_rival(column: Column, answers: Sequence[Column], is_input_open: bool) -> bool:
-    """Returns whether a column that is left out could be a guessed answer, or the input."""
+    """Returns whether a left-out column could replace a guessed answer, or the input."""
     is_class = column.is_answer and not (column.is_prose or column.name in PROMPTS)
     may_be_input = column.may_be_learnt and not is_class
     is_as_likely = (column.is_answer or not each.is_answer for each in answers)
@@ -474,7 +492,8 @@ def _choose_whole_column(table: Table) -> ColumnChoice | None:
             return _choose_plain_text(table, text, has_documents=has_documents)
     if others:
         return None
-    return ColumnChoice({"text_column": text.name}, len(table.columns) == 1 and not text.is_answer)
+    is_clear = len(table.columns) == 1 and not text.is_answer
+    return ColumnChoice({"text_column": text.name}, is_clear)
 
 
 def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> ColumnChoice:

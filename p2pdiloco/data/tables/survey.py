@@ -1,6 +1,8 @@
 """Samples a spec's data in bounded time and memory, before the spec says what to learn of it.
 
 `columns.py` and `image_chat/detection.py` choose the task and the columns from one `DataSurvey`.
+Each file gives a `FileSample`, and the samples of files with the same kind of rows are joined into
+a `TableSample`. Rows are *usual* if the reader knows their columns by name, such as `messages`.
 """
 
 import math
@@ -136,7 +138,7 @@ class DataSurvey:
         self.data = data
         self.base = base
         self._cache = cache or SampleCache()
-        # More than the start would have to be downloaded, or is not trained on.
+        # The rest of a dataset would have to be downloaded, and beyond `max_tokens` it is unused.
         self._only_start = bool(data.dataset or data.max_tokens)
 
     @cached_property
@@ -194,7 +196,8 @@ class DataSurvey:
         for source in self._sources:
             sampler = _FileSampler(self.data, shapes, 1 / num_files, only_start=self._only_start)
             files.append(sampler.sample(source))
-            num_found += bool(files[-1].rows)
+            if files[-1].rows:
+                num_found += 1
             if num_found == num_files:
                 break
         return as_table(files, RowKind.USUAL, RowKind.OTHER)
@@ -265,11 +268,8 @@ def read_error(data: DataSpec, base: Path, cache: SampleCache) -> UserError | No
     try:
         sources, report = cache.listing(data, base)
         records = (record for _, record in read_sources(sources, data, report))
-        list(
-            until_full(
-                islice(records, BAD_ROWS_MAX), lambda record: len(str(record)), CHARACTERS_MAX
-            )
-        )
+        first_records = islice(records, BAD_ROWS_MAX)
+        list(until_full(first_records, lambda record: len(str(record)), CHARACTERS_MAX))
     except UserError as error:
         return error
     return None

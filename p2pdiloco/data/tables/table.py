@@ -68,6 +68,7 @@ class Table:
     def learnable_columns(self) -> list[Column]:
         """The columns that could be an input or an answer, from the longest to the shortest."""
         columns = [each for each in self.columns if each.may_be_learnt]
+        # Of `label` and `label_text`, only the column with the names of the classes stays.
         columns = [each for each in columns if not any(map(each.numbers, columns))]
         return sorted(columns, key=lambda each: -each.length)
 
@@ -114,6 +115,7 @@ class Column:
         self._cells: list[JsonValue] = [row[name] for row in rows if not is_blank(row.get(name))]
         self.values = list(map(str, self._cells))
         self.length = sum(map(len, self.values)) / len(rows)
+        """The mean number of characters in a row."""
         self.num_distinct = len(set(self.values))
         self.repeats = 2 * self.num_distinct <= len(self.values)
         """Whether at most half of its values are distinct, as with classes."""
@@ -127,9 +129,10 @@ class Column:
         self.tells_origin = bool(ORIGIN_NAME.fullmatch(name)) and not _names_class_ids(name)
         """Whether it is named like a title or a source."""
         self.is_named_like_metadata = self.tells_origin or bool(PROPERTY_NAME.fullmatch(name))
-        """A column such as `title` or `author` could still be the answer."""
+        """Whether it is named like `title` or `author`. Such a column could still be the answer."""
         self.is_note = self.is_named_like_metadata and (self.repeats or about_pictures)
-        """Whether it is such a column, and is unlikely to be learnt."""
+        """Whether it is metadata that is unlikely to be learnt, as it repeats or is beside
+        pictures."""
 
     @property
     def has_a_known_name(self) -> bool:
