@@ -159,7 +159,8 @@ def look_like_images(patterns: Sequence[str], base: Path) -> bool:
         endings = glance(expand(patterns, base))
     except UserError:
         return False
-    return endings[""] > IMAGES_SHARE_MIN * endings.total()
+    num_images = endings[""]
+    return num_images > IMAGES_SHARE_MIN * endings.total()
 
 
 def is_named_like_image(name: str) -> bool:
@@ -261,7 +262,8 @@ class _FolderLayout:
         names = {folder.name.lower() for folder in folders}
         for folder in folders:
             split = split_named(folder.name)
-            if not split or split in _UNLABELLED or split in names - {folder.name.lower()}:
+            other_names = names - {folder.name.lower()}
+            if not split or split in _UNLABELLED or split in other_names:
                 self._report.skip("a folder beside those of the splits", shown(folder))
                 continue
             if split == TRAIN and any(each.split == TRAIN for each in found):

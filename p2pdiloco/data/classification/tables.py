@@ -142,7 +142,7 @@ class _Table:
             for number, row in enumerate(self._rows, 1):
                 origin = f"{self._place}, row {number}"
                 split = self._split_of(row)
-                if split in other_splits[1:]:
+                if split in other_splits[1:]:  # Only the first of them is held out.
                     self._report.note_split(split, origin)
                     continue
                 marks = read_marks({column_name(name): row[name] for name in self._marks})
@@ -169,7 +169,10 @@ class _Table:
         return [name for name in unused if column_name(name) in known]
 
     def _other_splits(self) -> list[str]:
-        """Returns the evaluation splits that the rows name, unless there are no other rows."""
+        """Returns the evaluation splits that the rows name, beginning with the one to hold out.
+
+        The list is empty if no row would be left for training.
+        """
         if not self._split_columns:
             return []
         splits = set(map(self._split_of, self._rows.select_columns(self._split_columns)))

@@ -2,7 +2,8 @@
 
 A picture takes three forms on the way. In a message's content it is the character `PICTURE_MARK`.
 The chat template writes the model's placeholder for it, such as "<image>". That is then replaced by
-the picture's `Expansion`, whose length may depend on the picture's size.
+the picture's `Expansion`, whose length may depend on the picture's size. It has the *slots*: the
+tokens whose embeddings the model computes from the picture.
 """
 
 import string

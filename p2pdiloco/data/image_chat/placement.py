@@ -2,7 +2,10 @@
 
 The reader of conversations knows only text. Before it runs, each part of a message that is a
 picture is therefore replaced by a numbered tag. Afterwards, the tags and the placeholders `<image>`
-are matched with the row's pictures.
+are matched with the row's pictures, and each becomes the character `PICTURE_MARK`.
+
+A *reference* is whatever gives a picture: a path, a URL or bytes. A part may hold its own, or take
+one of those that are `listed` in the row's column of pictures.
 """
 
 import re

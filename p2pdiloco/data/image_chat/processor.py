@@ -1,6 +1,7 @@
 """A model's processor of pictures, with the settings and the chat template that a run gives it.
 
-The processor supplies the text that stands for each picture, and the tower's inputs.
+The processor supplies the text that stands for each picture, and the inputs of the *tower*, which
+is the part of the model that encodes pictures. A *slot* is a token that the tower's output fills.
 
 Many processors cut a photo into a dozen tiles, each of which costs a pass of the tower and its own
 tokens. A run gives the model one tile for each picture. It stores pictures at the size of that

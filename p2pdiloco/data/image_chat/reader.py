@@ -194,7 +194,8 @@ def _of_classes(images: Sequence[Source], root: str) -> PictureFolder | None:
     classes = {each.name for each in folders}
     if len(classes) < 2 or all(map(split_named, classes)):
         return None
-    # In folders within folders, either level could be the class. The level of splits is none.
+    # The classes must share one parent, apart from folders of splits such as `train`. Otherwise
+    # either level of folders could be the classes.
     parents = {
         each.parent.parent if split_named(each.parent.name) else each.parent for each in folders
     }
