@@ -4,8 +4,8 @@ Each app's messages become `_Part`s, and one set of rules turns those into a cha
 
 - The successive parts of one role are one message.
 - An answer that is unfinished or rated down stays as context, and is not learnt.
-- A message of which the export lacks something that the user saw ends the chat, since all that
-  follows may refer to it.
+- The chat ends before a message that is incomplete in the export, for example because it had a
+  picture. All that follows may refer to what is missing.
 
 Exports of messengers and some others have no clear roles. They are only recognized, so that the
 user can be told to convert them.
@@ -85,7 +85,7 @@ class _Part:
     """Whether the answer is unfinished unless another part follows."""
 
 
-_STEP = _Part("assistant", expects_more=True)
+_THOUGHT_OR_TOOL_CALL = _Part("assistant", expects_more=True)
 _UNREADABLE_ANSWER = _Part("assistant", is_readable=False)
 
 
@@ -182,7 +182,10 @@ def _exported_parts(row: Any, rejected_ids: Container[str]) -> Iterator[_Part] |
 
 
 def _chat(parts: Iterable[_Part], counts: ExportedAnswers) -> JsonValue:
-    """Returns a row with the messages up to the last answer that is learnt, or None."""
+    """Returns a row with the messages up to the last answer that is learnt, or None.
+
+    An earlier answer that is only context gets the `weight` 0. All answers are counted in `counts`.
+    """
     messages: list[JsonValue] = []
     num_kept = 0
     has_ended = False
@@ -244,7 +247,7 @@ def _of_chatgpt(chat: Any, rejected_ids: Container[str]) -> Iterator[_Part]:
             if any(map(_is_made_picture, pieces or ())):
                 yield _UNREADABLE_ANSWER
         elif is_thought or recipient != "all":
-            yield _STEP
+            yield _THOUGHT_OR_TOOL_CALL
         else:
             texts = [piece for piece in pieces or () if isinstance(piece, str)]
             ending = (metadata.get("finish_details") or {}).get("type")

@@ -1,9 +1,10 @@
 """The names of columns, and the roles that they stand for or suggest.
 
-All are compared with a name as `cells.column_name` gives it. `marks.py` has the names of marks.
-
-The first two parts decide which columns are read where the spec names none. The last part only
+All are compared with a name as `cells.column_name` gives it. The module has three parts, each under
+a comment. The first two decide which columns are read where the spec names none. The last only
 helps `tables/` to choose the columns of a new run.
+
+Columns that say whether a row is learnt, such as `weight`, are called marks. `marks.py` has those.
 """
 
 import re

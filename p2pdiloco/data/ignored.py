@@ -1,8 +1,11 @@
 """Keeps private files out of the data: those that git ignores, and those named like secrets.
 
-This holds within a folder, a pattern or an archive, and what the user names is taken. People also
-ignore data for its size. So where the rules leave a folder no data, the broadest of the rules that
-hide its data do not count.
+This applies to the files within a folder, a pattern or an archive. A path that the user names is
+always taken.
+
+People also ignore data for its size. So if the rules leave a folder no data, the broadest of those
+that hide its data are *waived*: they do not count. For example, if `*.jsonl` and `customers.csv`
+hide all data, the first rule is waived, and `customers.csv` stays private.
 
 Git itself is not needed: pathspec matches the patterns. This module finds the files that hold them,
 and applies git's order: a later line outranks an earlier one, and a folder's file outranks those
@@ -76,9 +79,10 @@ class PrivateFiles:
         self._waives: dict[Path, _Waives] = {}
 
     def add_root(self, root: Path, walk: Callable[[], Iterable[Path]]) -> None:
-        """Notes where a walk begins. `walk` lists the data there with this filter.
+        """Registers a folder at which a walk begins. Call this before that walk.
 
-        It is called only once a rule matches something, to settle which rules count.
+        `walk` must list the data there, using this filter. When a rule first matches something,
+        `walk` is called to find out which rules are waived.
         """
         self._rules.add_root(root)
 
@@ -87,6 +91,7 @@ class PrivateFiles:
             return list(walk())
 
         def settle(path: PurePath, rules: set[_Rule]) -> bool:
+            # This runs at the first match only, and then replaces itself by its result.
             waived = _waived_rules(root, walk_with)
             self._waives[root] = lambda _, rules: rules <= waived
             return rules <= waived
@@ -94,7 +99,7 @@ class PrivateFiles:
         self._waives[root] = settle
 
     def leaves_out(self, path: Path) -> bool:
-        """Returns whether a walk must pass over this file or folder. A link is as its target."""
+        """Returns whether a walk must pass over this entry. A link's target is checked too."""
         if path in self._named:
             return False
         is_folder = os.path.isdir(path)
@@ -152,9 +157,9 @@ def note_named(paths: Collection[Path], report: DataReport) -> None:
 def _waived_rules(root: PurePath, walk_with: Callable[[_Waives], list[PurePath]]) -> set[_Rule]:
     """Returns the broadest of the rules that hide a folder's data, or none if some data is left.
 
-    `*.jsonl` is broader than `customers.csv`, so that file stays at home beside such data.
+    `walk_with` lists the folder's files, and asks its argument about each entry that rules exclude.
     """
-    hidden: dict[PurePath, set[_Rule]] = {}
+    hidden: dict[PurePath, set[_Rule]] = {}  # The walks below fill this with what rules exclude.
 
     def data(takes_hidden: bool) -> list[PurePath]:
         def waives(path: PurePath, rules: set[_Rule]) -> bool:
@@ -164,19 +169,22 @@ def _waived_rules(root: PurePath, walk_with: Callable[[_Waives], list[PurePath]]
         return _without_by_products(walk_with(waives), root)
 
     left = data(takes_hidden=False)
-    # The scripts and pictures beside a table that is hidden like all tables do not take its place.
+    # Any text file that is left counts as data. Scripts and pictures count too, unless they lie
+    # beside a table that a broad rule hides.
     tables = (path for path in hidden if _has_ending(path, TABLE_ENDINGS))
     with_tables = {table.parent for table in tables if _are_broad(hidden[table])}
     if any(_has_ending(file, _TEXT_ENDINGS) or file.parent not in with_tables for file in left):
         return set()
     files = [file for file in data(takes_hidden=True) if _has_ending(file, _DATA_ENDINGS)]
     hiding = list(filter(None, (_rules_above(file, root, hidden) for file in files)))
-    return set().union(*(list(filter(_are_broad, hiding)) or hiding))
+    broad = list(filter(_are_broad, hiding))
+    return set().union(*(broad or hiding))
 
 
 def _rules_above(
     file: PurePath, root: PurePath, hidden: Mapping[PurePath, set[_Rule]]
 ) -> set[_Rule]:
+    """Returns the rules that hide the file, or a folder between it and `root`."""
     return set().union(*(hidden.get(each, ()) for each in _way_to(file, root)))
 
 
@@ -186,8 +194,9 @@ def _are_broad(rules: set[_Rule]) -> bool:
 
 
 def _without_by_products(files: list[PurePath], root: PurePath) -> list[PurePath]:
-    """Returns the files that are no logs, test splits or the like if a table lies beside them."""
+    """Returns the files that are not specs, test splits, logs or parts of a model."""
     files = [file for file in files if file.suffix not in _PROJECT_ENDINGS]
+    # Both filters keep their files if no other data is left, so an imaginary table is added.
     *files, table = without_evaluation_files([*files, root / "data.jsonl"])
     found = by_products([*files, table], lambda _: ())
     return [file for file in files if file not in found or found[file][0] == WORKBOOK]
@@ -247,7 +256,7 @@ class _RulesOnDisk:
         entries = [path]
         if os.path.islink(path):
             target = _real(path)
-            entries += [target, *takewhile(self._is_aside, target.parents)]
+            entries += [target, *takewhile(self._is_off_the_walk, target.parents)]
         found: set[_Rule] = set()
         for entry in entries:
             folder = self._real_folder(entry.parent)
@@ -255,7 +264,8 @@ class _RulesOnDisk:
                 found |= _matching_rules(folder / entry.name, os.path.isdir(entry), rules)
         return found
 
-    def _is_aside(self, folder: Path) -> bool:
+    def _is_off_the_walk(self, folder: Path) -> bool:
+        """Returns whether a folder is no root of a walk, none above one, and no repository."""
         return folder not in self._towards_roots and not _is_repository(folder)
 
     def _rules_in(self, folder: Path) -> tuple[_Rule, ...]:

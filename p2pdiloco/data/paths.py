@@ -184,7 +184,12 @@ def _not_found(pattern: str, base: Path, report: DataReport) -> UserError:
 
 
 class Search:
-    """One walk through folders. Unlike `glob`, it follows links without running in circles."""
+    """One walk through folders. Unlike `glob`, it follows links without running in circles.
+
+    In its methods, `parts` are the components of a glob that remain to be matched, such as ("**",
+    "*.csv"). Of a dataset that `datasets` has saved, it takes `split` and those for evaluation.
+    `private` filters out private files. Whatever is skipped is noted in `report`.
+    """
 
     def __init__(self, report: DataReport, split: str, private: PrivateFiles | None = None) -> None:
         self._report = report
@@ -208,7 +213,8 @@ class Search:
         num_counted = 0
         for file in self._files(path, parts):
             files.append(file)
-            num_counted += file.suffix.lower() not in exclusions.IMAGE_ENDINGS
+            if file.suffix.lower() not in exclusions.IMAGE_ENDINGS:
+                num_counted += 1
             if num_counted > FILES_MAX:
                 raise TooManyError(
                     f"{shown(path.joinpath(*parts))}: there are more than {FILES_MAX:,} files, not "
@@ -241,7 +247,7 @@ class Search:
                 self._report.skip(Omission(exclusions.HIDDEN), shown(path))
             elif has_splits and not self._reads_split(name):
                 self._report.skip(Omission(f'not part of data.split "{self._split}"'), shown(path))
-            elif os.path.isdir(entry) if entry.is_symlink() else entry.is_dir():
+            elif _is_folder(entry):
                 if not self.leaves_out(path):
                     yield from self._in_folder(path, remaining_parts)
             elif remaining_parts in _ANY_FILE:
@@ -314,6 +320,11 @@ def _linked_into_peer(path: Path) -> str | None:
 def _is_peer_directory(folder: Path) -> bool:
     """Returns whether a folder is the directory of a p2pdiloco peer."""
     return any(os.path.exists(folder / name) for name in exclusions.PEER_FILES)
+
+
+def _is_folder(entry: os.DirEntry[str]) -> bool:
+    # For a faulty link, such as one in a loop, `is_dir` raises an error and `isdir` does not.
+    return os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
 
 
 def _is_glob(pattern: str) -> bool:

@@ -1,7 +1,9 @@
-"""Reads the tasks of an RL run. Each is a row as SFT reads it, up to its answer.
+"""Reads the prompts of an RL run. Here, a *task* is one row: a problem for the model to solve.
 
-The task's code gets all columns, and a `prompt` as TRL would give it. If the model is asked more
-than that, such as a system message or a context, the row has it under keys of their own.
+A row is read as for supervised fine-tuning (SFT), but only up to its answer. The run's code, such
+as its reward functions, gets all columns, and a `prompt` as TRL would give it. If the model is
+asked more than that, such as a system message or a context, the row also has the whole question
+under `MODEL_PROMPT`, and any tools under `MODEL_TOOLS`.
 """
 
 import json
@@ -59,7 +61,7 @@ class TaskUse:
     """How a run uses its rows."""
 
     needs_prompt: bool = True
-    """Whether no environment makes up prompts."""
+    """Whether each row must have a prompt. It need not if an environment makes up the prompts."""
     takes_messages: bool = True
     """Whether the run's format applies the chat template."""
     template: TemplateMarks = NO_TEMPLATE

@@ -157,15 +157,21 @@ class FileReader[R](ABC):
 
     def read(self, sources: Sequence[Source]) -> Iterator[R]:
         """Yields the results of all sources."""
-        return self._or_of_any_split(lambda: chain.from_iterable(map(self._read, sources)))
+        return self._falling_back_to_all_splits(
+            lambda: chain.from_iterable(map(self._read, sources))
+        )
 
-    def _or_of_any_split[T](self, read: Callable[[], Iterator[T]]) -> Iterator[T]:
-        """Yields what `read` gives. If the training data has only other splits, it reads those."""
+    def _falling_back_to_all_splits[T](self, read: Callable[[], Iterator[T]]) -> Iterator[T]:
+        """Yields what `read` gives, or repeats it with all splits selected.
+
+        That happens if training data turns out to consist of other splits only, such as test rows.
+        """
         before = deepcopy(self._report)
         yield from read()
         is_training = bool(self._data.dataset) or self._data.split == TRAIN
         has_others = self._report.other_splits != before.other_splits
-        if is_training and has_others and self._report.read == before.read:
+        has_read_nothing = self._report.read == before.read
+        if is_training and has_others and has_read_nothing:
             self._report.restore(before)
             self._selected = selected_splits("all")
             yield from read()
@@ -185,7 +191,10 @@ class FileReader[R](ABC):
     def _converted[T](
         self, rows: Iterable[Row], convert: Callable[[Iterable[Row]], Iterator[T]]
     ) -> Iterator[T]:
-        """Converts the rows of the selected splits. A table of other splits only is no fault."""
+        """Passes the rows of the selected splits to `convert`, and reports the others.
+
+        `convert` refuses a table without rows, so it is not called if all rows are of other splits.
+        """
         learnt_columns = set(chain.from_iterable(self._shapes.named)) or self._shapes.columns
         split_column = column_name(self._data.split_column or "")
         has_others = False
@@ -416,7 +425,7 @@ class RecordReader(FileReader[Record]):
         data = self._data
         if data.encoding is not None:
             check_encoding(data.encoding)
-        records = self._or_of_any_split(lambda: self._numbered(sources, start))
+        records = self._falling_back_to_all_splits(lambda: self._numbered(sources, start))
         first = next(records, None)
         names = shown(data.dataset or ", ".join(data.paths) or "data.paths")
         if first is None:
@@ -438,16 +447,18 @@ class RecordReader(FileReader[Record]):
         self._bytes_done = sum(sizes[:start])
         self._bytes_total = sum(sizes)
         shapes = self._shapes
-        own_shapes = self._own_shapes(sources)
+        fallback_shapes = self._fallback_shapes(sources)
         for index, source in enumerate(sources[start:], start):
-            self._shapes = own_shapes.get(source, shapes)
+            self._shapes = fallback_shapes.get(source, shapes)
             yield from zip(repeat(index), self._read(source))
         self._shapes = shapes
 
-    def _own_shapes(self, sources: Sequence[Source]) -> dict[Source, Shapes]:
-        """Returns the shapes of files that lack the named columns: usual chats, or other tables.
+    def _fallback_shapes(self, sources: Sequence[Source]) -> dict[Source, Shapes]:
+        """Returns the shapes with which to read each file that lacks the spec's columns.
 
-        Some file of the training data must have those columns, so that a misspelt name is refused.
+        Such a file gets the usual shapes, or those of an entry in `data.other_tables`, if they make
+        its first record a conversation. Some file of the training data must have the spec's
+        columns, so that a misspelt name is refused.
         """
         shapes = self._shapes
         data = self._data
@@ -469,7 +480,10 @@ class RecordReader(FileReader[Record]):
         return found
 
     def _first_record(self, source: Source, shapes: Shapes) -> Record | UserError | None:
-        """Reads the start of a file on trial. Returns None if no row has one of the shapes."""
+        """Reads the start of a file on trial, and returns its first record or its error.
+
+        Returns None if no row has one of the shapes.
+        """
         trial = copy(self)
         trial._shapes = shapes
         trial._report = DataReport()

@@ -5,7 +5,9 @@ turn those records into an `Example` or `ImageExample`, with the tokens or pixel
 gets.
 
 Every stage notes what it read, skipped or changed in a `DataReport`, which is shown to the run's
-owner. An `origin` or a `place` names a file, and perhaps a row, for such a note.
+owner. An `origin` or a `place` names a file, and perhaps a row, for such a note. The classes from
+`Omission` on are the parts of that report. Some collect evidence for what only all rows together
+can decide, such as the meaning of a column `label`.
 
 Records and examples are pickled on their way to and from the processes that tokenize. They have no
 slots, because a frozen dataclass with slots is pickled by Python code, which is far slower.
@@ -81,7 +83,7 @@ class Document:
 
 @dataclass(frozen=True)
 class ChatText(Document):
-    """A text that is in the chat template, which has written its special tokens."""
+    """A text that a chat template has rendered, so that it already has its special tokens."""
 
 
 @dataclass(frozen=True)
@@ -98,7 +100,8 @@ class Conversation:
     rejected: Record | str | None = None
     """In a preference pair, the side that was not chosen, or the reason why it cannot be read."""
     subjects: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
-    """What its row is about, as others may be too: passages, digests of pictures, ids of chats."""
+    """Its passages, digests of pictures and ids of chats. Rows that share one are held out
+    together."""
     marked_turns: frozenset[int] = field(default=frozenset(), kw_only=True, compare=False)
     """Indexes of the assistant messages that the data marks not to be learnt, wholly or in part."""
     is_rendered: bool = field(default=False, kw_only=True)
@@ -114,14 +117,16 @@ class Fork(NamedTuple):
     start: int
     """The index of the first token that this sequence does not share."""
     num_shared: int
-    """The tokens that it shares with the start of the previous sequence. None is its target."""
+    """How many first tokens it shares with the previous sequence. They are not its targets."""
 
 
 @dataclass(frozen=True)
 class Example:
     """One sequence as the model sees it, or several that are learnt together.
 
-    The sides of a preference pair are `joined`. The sequences of a chat are `forked`.
+    There are two ways to store several. The two sides of a preference pair are `joined`: they are
+    padded and follow each other. The sequences of a chat are `forked` into a prefix tree: ABCD and
+    ABXY are stored as ABCDXY, with `Fork(start=4, num_shared=2)`.
     """
 
     tokens: npt.NDArray[np.int64]
@@ -320,9 +325,10 @@ class NumericAnswers:
     column: str = ""
     first_place: str = ""
     ruled_out: dict[str, str] = field(default_factory=dict)
-    """For each value of `data.answer_numbers`, the first row that it does not fit."""
+    """For each possible value of `data.answer_numbers`, the first row that it does not fit."""
     rivals_of_text: dict[str, str] = field(default_factory=dict)
-    """For each way to count, a row in which the number points to a choice that has another text."""
+    """For "from-0" and "from-1": a row whose number, counted in that way, points to a choice whose
+    text is not that number. Counting and reading it as text give different answers there."""
 
     def add(self, column: str, fitting: Container[AnswerNumbers], place: str) -> None:
         self.column = self.column or column
@@ -426,7 +432,8 @@ class DataReport:
     part_names: dict[str, dict[str, list[str]]] = field(default_factory=dict)
     """The first names of each kind that may name splits, such as "sheet", by their split or ""."""
     column_splits: dict[str, list[str]] = field(default_factory=dict)
-    """The splits that each column names in the rows without a split, and "" for any other value."""
+    """For each column, the names of splits among its values, and "" if it has had any other value.
+    Only rows without a known split count. This finds a column of splits with an unusual name."""
     num_rows: int = 0
     """The rows that were meant to be learnt, including the `bad_rows`."""
     bad_rows: Note = field(default_factory=Note)
@@ -446,7 +453,7 @@ class DataReport:
         _add_note(self.read, how, place)
 
     def note_roles(self, roles: Mapping[str, Role]) -> None:
-        """Records how columns are used. One counts as unseen only if no row has shown it."""
+        """Records how columns are used. Once the model has seen a column, its role stays."""
         for name, role in roles.items():
             key = abridged(name, NAME_CHARACTERS_MAX)
             known = self.roles.get(key)

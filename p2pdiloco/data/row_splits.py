@@ -1,6 +1,6 @@
 """Finds the split to which a row belongs, and refuses data that leaves a doubt about its splits.
 
-A row's split follows from a column such as `split`, or from its place.
+A row's split follows from a column such as `split`, or from the file, sheet or JSON key it is in.
 
 A word such as `dev` may also be a topic: in the name of a file, a sheet or a key, and as a value of
 the columns `set`, `subset` and `partition`. Such a name is a split if something beside it is just
@@ -51,10 +51,12 @@ def split_of_row(
     split_column: str | None = None,
     report: DataReport | None = None,
 ) -> str | None:
-    """Returns the split that a row's place or cells name. A column that is learnt names none.
+    """Returns the split that a row's origin or cells name, or None.
 
-    `split_column` counts besides `SPLIT_COLUMNS`. `report` gets the values of the columns that may
-    as well hold topics, and those of all columns if the row has no split.
+    The spec's `split_column` and the usual `SPLIT_COLUMNS` can name one, unless they are among the
+    `learnt_columns`. Two kinds of evidence go into `report`, to be judged after all rows: the
+    values of columns that may as well hold topics, for `require_clear_splits`, and whether the
+    other columns of a row without a split hold names of splits, for `found_split_column`.
     """
     origin, value = row
     split = origin.split_name if isinstance(origin, InSplit) else None
@@ -103,9 +105,10 @@ def require_clear_splits(data: DataSpec, report: DataReport) -> None:
 
 
 def found_split_column(data: DataSpec, report: DataReport) -> str | None:
-    """Returns the column that holds only names of splits, among them train, if the spec lacks it.
+    """Returns a column of splits that the rows have revealed, and that the spec does not name.
 
-    Raises UserError if there are several, or if it is a flag such as `is_valid`.
+    Such a column holds only names of splits, among them train. Raises UserError if there are
+    several, or if it is a flag such as `is_valid`.
     """
     if data.split_column and not report.names_splits:
         raise UserError(f"data.split_column: no row has a split in {shown(data.split_column)}")

@@ -15,8 +15,8 @@ EXAMPLES_READ = 20_000
 
 
 EXAMPLES_SAMPLED = 1000
-"""The number of examples from which the factor is computed. Each shard is a shuffled sample of the
-data, so this gives the factor within 5 %."""
+"""The number of examples from which `processed_per_target` is computed. Each shard is a shuffled
+sample of the data, so the result is within 5 %."""
 
 
 def own_data_size(spec: RunSpec, files: RunFiles) -> DataSize | None:
