@@ -39,6 +39,7 @@ def by_products(
     there is no other data to train on. `names_in` lists the names in a folder.
     """
     levels = zip(*(file.parts[:-1] for file in files), strict=False)
+    # `depth` counts the folders that all files share. `below` has each file with its other folders.
     depth = len(list(takewhile(lambda names: len(set(names)) == 1, levels)))
     below = {f: [f, *f.parents[: len(f.parts) - depth - 1]] for f in files}
     holds_model = cache(lambda p: any(_MARKS_A_MODEL.fullmatch(n.lower()) for n in names_in(p)))

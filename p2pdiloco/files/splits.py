@@ -73,14 +73,16 @@ def preferred_first(splits: Collection[str | None]) -> list[str]:
 def ambiguous_names(splits: Mapping[str, str | None]) -> list[str]:
     """Returns the names that have the word of an evaluation split, but may as well be topics.
 
-    `splits` has the names that stand side by side. A name is evidently a split if another is just
-    train, or if only the split's word sets it apart: `gsm8k_test` from `gsm8k` or `gsm8k_train`,
-    `test` from `data`. So `train_schedules` does not make `dev_tools` a split.
+    `splits` maps names that stand side by side, such as a workbook's sheets, to their splits. A
+    name's *subject* is its words without those of splits and without fillers such as "data", so it
+    may be "". A name is evidently a split if another is just train, or if only the split's word
+    sets it apart: `gsm8k_test` from `gsm8k` or `gsm8k_train`, `test` from `data`. So
+    `train_schedules` does not make `dev_tools` a split.
     """
     training = {_subject_of_split(name) for name, split in splits.items() if split == TRAIN}
-    if "" in training:
+    if "" in training:  # One name is just train.
         return []
-    if training:
+    if training:  # Beside `gsm8k_train`, a plain `test` is a split too.
         training.add("")
     subjects = {_subject(name) for name, split in splits.items() if not split}
     if len(subjects) > 1:  # Beside `sales` and `data`, `dev` may be a third subject.
@@ -145,7 +147,8 @@ def _split_of_path(path: PurePath) -> str | None:
 
 def _subject(name: str) -> str:
     """Returns the words of a name without those of splits."""
-    words = _spellings(name)[1 if name.isascii() else 0]
+    undivided, divided = _spellings(name)
+    words = divided if name.isascii() else undivided  # Dividing drops the letters outside ASCII.
     for pattern in _PATTERNS.values():
         words = pattern.sub("", words)
     return " ".join(word for word in words.split() if word not in _FILLERS)

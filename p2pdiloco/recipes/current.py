@@ -1,7 +1,9 @@
 """The recipes of new runs, with the optimizer and learning rates that suit a model's width.
 
 A recipe holds the settings that an unsigned spec, a draft, gets for the keys that it leaves out. It
-maps `table.key` to a value, and any other key has the spec's default.
+maps `table.key` to a value, and any other key has the spec's default. `recipe_for` lays partial
+recipes over each other. For a quorum or gossip, the strategy's rounds come first, then the model,
+the task, and last an adapter. RL has a recipe of its own.
 
 docs/internals/training.md explains the rates under "Learning rates".
 """
@@ -80,7 +82,7 @@ TEXT_ADAPTER: Recipe = {
     "sync.num_fragments": 4,
     "sync.wire": "sparse",
     "sync.merge": "normalized",
-    # The other members learn much of the unsent work in the meantime.
+    # Unsent values may fade, since the other members learn much of the same in the meantime.
     "sync.error_decay": 0.97,
 }
 
@@ -228,8 +230,9 @@ def _gossip(draft: RunSpec, width: int | None) -> Recipe:
     recipe: Recipe = {
         "inner.autoscale": True,
         "inner.schedule": "linear",
-        # Mix1 moves a node half of the way to its partners' mean, and the outer step undoes its
-        # deviation too. The two overshoot once they add up to 2, so the rate must stay below 1.5.
+        # Averaging parameters with partners (Mix1) removes half of a node's deviation from them,
+        # and the outer step removes the rate times that deviation. The two overshoot once they add
+        # up to 2, so the rate must stay below 1.5.
         "outer.learning_rate": 1.2 if is_new else 1.0,
         "outer.momentum": 0.0,
         "sync.adaptive": True,
@@ -243,7 +246,8 @@ def _gossip(draft: RunSpec, width: int | None) -> Recipe:
     }
     recipe |= _without_rounds(_of_model(draft, width))
     if draft.sync.strategy == "factored":
-        # Learners wait for Mix2, so it averages only the largest values. The rest goes with Mix1.
+        # Learners wait while outer gradients are averaged (Mix2), so that sends only the largest
+        # values. The rest goes with Mix1.
         recipe |= {"sync.wire": "sparse", "sync.merge": "mean"}
     if draft.adapter and draft.traits.has_sequences:
         recipe |= GOSSIPED_TEXT_ADAPTER

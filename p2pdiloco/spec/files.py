@@ -12,6 +12,9 @@
 The manifest lists each file with its digest. A file gets its name only once it is complete and
 verified. With `data.source = "own"`, `data/` holds the member's own shards, which the manifest does
 not list and the node never serves.
+
+The module also selects files from the manifest, names the shards, and says in which order a node
+reads them.
 """
 
 from collections.abc import Callable, Iterable

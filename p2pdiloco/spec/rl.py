@@ -18,9 +18,10 @@ ROWS_MAX = 96
 More rows would need ever larger steps to fill them.
 """
 HELD_MAX = 4096
-"""The most turns in one RL report, which exceeds a step's trajectories on any one worker."""
+"""The most trajectories in one step. A rollout worker keeps the last turn of at most this many, and
+lists them in its reports."""
 GROWING_GROUPS = 12
-"""A step that grows with the group has a multiple of this many prompts."""
+"""With `num_groups = 0`, a step grows with the swarm, and has a multiple of this many prompts."""
 
 
 def _known_environment(text: str) -> str:
