@@ -7,7 +7,14 @@ speed, so the last amendment holds while that peer is away.
     command         training stops                                                     deadline
        |── training ──────|── last merges ──|── evaluation ──|── export ──|── margin ──|
 
-If a step is late nevertheless, the waits and the evaluation give way to the export.
+If one of these phases is late nevertheless, the waits for members and the evaluation are cut short
+in favour of the export. Training is cut off once its last merges are late by a third of the margin.
+The evaluation is sized to leave two thirds of it, and is skipped once only one third is left.
+
+`Countdown` makes these decisions. A *move* is an amendment that it has caused, and an argument
+`moves` maps the order number of each to the end that it set. With that, the functions below tell
+the *planned end*, which the owner has chosen, from the end in force. The last functions forecast
+how much of a run fits before a deadline.
 """
 
 import math
@@ -31,7 +38,7 @@ of the time."""
 RESULT_SHARE_MAX = 2 * RESULT_SHARE
 """The evaluation at the end gets at most this share of the time from the first step on."""
 TOLERANCE = 0.04
-"""The end stays while the training that it leaves is right within this share."""
+"""The end is not moved while the time to reach it is off by at most this share."""
 AMENDMENT_SPACING = 0.005
 """Amendments lie at least this share of the remaining time apart. However the speeds jump, a night
 then uses less than a quarter of the orders that a run can have."""
@@ -45,7 +52,7 @@ class MoveEnd:
 
 
 class Hurry(Enum):
-    """What the end of the run must do without."""
+    """What the end of the run skips in order to meet the deadline."""
 
     PARTNERS = auto()
     """The wait for silent or unknown members that may hold a newer model."""
@@ -114,6 +121,7 @@ class Countdown:
         end = self._end_that_fits(facts, training_s, now)
         if end is None:
             return None
+        # An end at or beyond the planned one is ordered as None, which restores the planned end.
         tokens = end if end < (facts.planned_end or math.inf) else None
         if (tokens or facts.planned_end) == facts.end_tokens:
             return None
@@ -121,7 +129,7 @@ class Countdown:
         return MoveEnd(tokens)
 
     def hurry(self, facts: Facts, now: float) -> Hurry | None:
-        """Returns what the end must do without. After the deadline, haste gains nothing."""
+        """Returns what to skip at the run's end. Nothing is skipped once the deadline is missed."""
         if now > self._due_at:
             return None
         if now >= self._due_at - self._export_s - self._margin_s / 3:
@@ -153,7 +161,7 @@ class Countdown:
         return self._due_at - self._margin_s - finishing_s - now
 
     def _end_that_fits(self, facts: Facts, training_s: float, now: float) -> int | None:
-        """Returns the end that leaves `training_s`, or None if the end in force is to stay."""
+        """Returns the tokens that the run reaches in `training_s`, or None to keep its end."""
         slack_s = self._margin_s / 3
         earliest = max(1, facts.tokens_merged)
         if training_s + facts.merging_s + slack_s < 0:  # The last merges should be over by now.
@@ -181,8 +189,8 @@ def margin_s(total_s: float) -> float:
 def owners_end(orders: Iterable[Order], moves: Mapping[int, int | None]) -> int | None:
     """Returns `Amendment.end_tokens` as it would be without the amendments for a deadline.
 
-    `moves` has the ends of those amendments by their numbers. An amendment repeats what earlier
-    ones have set, so the owner has set an end only where one of the others changes it.
+    Every amendment repeats the settings of the earlier ones. The owner has therefore chosen an end
+    only where an amendment that is not a move changes it.
     """
     wanted = in_force = None
     for order in orders:

@@ -4,10 +4,11 @@ A run is at its end once enough tokens are merged, the owner has signed the orde
 bootstrap peer has sealed a model. Without that order, the owner can resume the run by amending its
 length or by rolling it back.
 
-`end_stages.py` lists the stages. Once a node has drained its merges and fetches, it compares the
-heads of its fragments with those of the other nodes. A model is *confirmed* once another node was
-seen to end with it. It is *agreed* if it is confirmed, or if the owner's node ends with it.
-`is_final_model` says when that makes it final.
+`end_stages.py` lists the stages. A node is *drained* once it has nothing left to merge or to fetch.
+It then compares the heads of its fragments with those of the other nodes. A model is *confirmed*
+once another node was seen to end with it. It is *agreed* if it is confirmed, or if the owner's node
+ends with it. An agreed model is *final* if it is confirmed, or if no *partner* is missing. Partners
+are the members that have trained with us and not said that they leave.
 
 The owner's node, which is the bootstrap peer, then *seals* the model. A member that returns later
 adopts the sealed model, however much it has trained alone. Only a heavier model that is confirmed
@@ -170,7 +171,7 @@ class Ending:
         self.awaited = []
 
     def take_seal(self, sealed: Seal) -> None:
-        """Ends the run here. A heavier lineage is trained on, because it may break the seal."""
+        """Accepts the seal and ends the run, unless our model is heavier and may yet break it."""
         if rank_of(self.node.heads) <= rank_of(sealed.heads):
             self.node.end.seal = sealed
             self.enter_or_leave()
@@ -296,15 +297,18 @@ class Ending:
         if self._agreed_at is None:
             self._agreed_at = node.now
             self.explanation = "confirming the final model"
-        is_taken = not node.learner_alive or all(r.installed == r.version for r in node.registers)
+        learner_lags = node.learner_alive and any(r.installed != r.version for r in node.registers)
         is_late = node.now >= self._agreed_at + LINGER_HEARTBEATS * node.membership.heartbeat_s
-        is_seen = all(h.is_confirmed for h in agreeing) if agreeing else node.config.is_owner
-        if is_late or (is_taken and is_seen):
+        all_know = all(h.is_confirmed for h in agreeing) if agreeing else node.config.is_owner
+        if is_late or (all_know and not learner_lags):
             self._finish()
 
     @property
     def _agrees_with_itself(self) -> bool:
-        """Whether we are the owner's node, unless that only has a lagging copy of a gossip run."""
+        """Whether our model is agreed without a second node, because we are the owner's node.
+
+        That does not hold in gossip without a learner, where we only have a lagging copy.
+        """
         node = self.node
         return node.config.is_owner and (node.has_learner or not node.config.gossip)
 
@@ -520,7 +524,12 @@ def lacks_model(node: CoreState) -> bool:
 
 
 def _sealer_after(node: CoreState, sender: PeerId, heartbeat: Heartbeat) -> PeerId | None:
-    """Returns the peer whose seal holds after this heartbeat."""
+    """Returns the peer whose seal holds after this heartbeat, if any.
+
+    The bootstrap peer's seal holds unless our own model is confirmed and heavier. Likewise, we drop
+    our own seal for a trusted member's model that is confirmed and heavier. Heads that the owner's
+    rollback rules out can neither seal nor break a seal.
+    """
     sealer = node.end.sealed_by
     if not all(rollback.allows(node, p, head) for p, head in enumerate(heartbeat.heads)):
         return None if sealer == sender else sealer

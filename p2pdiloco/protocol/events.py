@@ -60,7 +60,7 @@ class StepsDone:
     blocks: tuple[Span, ...] = ()
     """The assigned blocks of the data that these steps have begun."""
     typical_tokens: float | None = None
-    """The `tokens` that these steps would have at the whole data's share of answers, if known."""
+    """What `tokens` would be if these rows had the data's mean share of answer tokens, if known."""
     gradient_norm: float = 0.0
     """The last gradient's norm before clipping, comparable between batch sizes; 0 if unknown."""
     processed_tokens: int = 0
@@ -504,7 +504,7 @@ class DispatcherIdle:
 
 @dataclass(frozen=True, slots=True)
 class SharesDealt:
-    """In an RL run: the learners have their shares of this version, and are late after `due_s`."""
+    """In an RL run: this version's rollouts are divided among the learners, and due in `due_s`."""
 
     version: int
     due_s: float

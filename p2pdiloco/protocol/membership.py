@@ -8,8 +8,10 @@ Only members that hold the whole model and take part in rounds are ready, and ca
 synchronizer. This module also picks the recipients of our heartbeats, and the sightings that they
 carry.
 
-Heartbeats slow down as the swarm grows, so no size of swarm needs a setting of its own. The work
-per event is constant, because dictionaries are ordered by recency and large swarms are sampled.
+Heartbeats slow down as the swarm grows, so no size of swarm needs a setting of its own. Two factors
+lengthen periods and timeouts: `slowness` for the whole swarm, and `stretch` for one slow link. The
+work per event is constant, because dictionaries are ordered by recency and large swarms are
+sampled.
 """
 
 import math
@@ -167,7 +169,7 @@ class Membership:
     round_trip_s: float = 0.0
     """The round-trip time to the more distant members, as the shell measures it."""
     member_of: Callable[[PeerId], PeerId] | None = None
-    """Maps a key to its member, in a robust run.
+    """In a robust run, maps a peer id (a *key*) to the member that it counts as, by its invite.
 
     Samples then count members instead of keys, and a sighting cannot contradict what a key has
     recently said itself.
@@ -406,14 +408,14 @@ class Membership:
         many again that are drawn at random.
         """
         members = self.members
-        num = len(self.members)
+        num_newest = len(members)
         drawn: list[PeerId] = []
-        if num > SIGHTINGS_MIN:
-            # Half of the sightings are drawn, and the other half are the newest.
-            num = max(SIGHTINGS_MIN, min(num // FANOUT, SIGHTINGS_MAX)) // 2
-            drawn = rng.sample(list(members), num)
+        if len(members) > SIGHTINGS_MIN:
+            num_sightings = max(SIGHTINGS_MIN, min(len(members) // FANOUT, SIGHTINGS_MAX))
+            num_newest = num_sightings // 2
+            drawn = rng.sample(list(members), num_newest)
         alive = (m for m in reversed(members.values()) if m.alive(now))
-        named = {m.peer: m for m in islice(alive, num)}
+        named = {m.peer: m for m in islice(alive, num_newest)}
         named |= {peer: members[peer] for peer in drawn if members[peer].alive(now)}
         return tuple(
             Sighting(m.peer, m.incarnation, m.sequence, m.ready, m.uplink_mb_s)

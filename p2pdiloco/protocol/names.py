@@ -73,6 +73,7 @@ def with_names(text: str, names: Mapping[str, str]) -> str:
     def named(found: re.Match[str]) -> str:
         short = found[1]
         name = shown_name(short, names[short]) if short in names else short
+        # The id stays as it is if it has no name, or if the brackets after it already give that.
         if name == short or re.match(rf" \([^)]*\b{re.escape(name)}\b", text[found.end() :]):
             return found[0]
         return name_and_id(short, name)

@@ -1,6 +1,8 @@
 """What a node knows about one fragment.
 
-Each fragment is versioned and merged independently.
+Each fragment is versioned and merged independently. Its `FragmentProgress`, called a *register*,
+holds our chain of merge records and the version that the learner has. It also holds whatever is
+under way for the fragment: our `Offer` to a round, a `PendingCatchUp`, or a `Revert`.
 """
 
 from dataclasses import dataclass
@@ -74,7 +76,7 @@ class RevertCause(Enum):
     UNSOUND = auto()
     """The lineage is discredited, or fails its check."""
     USURPED = auto()
-    """Flagged members have made most of the merges that a lagging member lacks, and refuses."""
+    """A lagging member refuses the merges that it lacks, as flagged members made most of them."""
     FINAL_MODEL = auto()
     """The run has ended, and the fragment must become part of the sealed model or our old one."""
     ABANDONED = auto()
@@ -108,7 +110,7 @@ class FragmentProgress[RoundT = Any]:
     steps: int = 0
     """The inner steps that the learner has taken on version `installed`."""
     fence: tuple[int, int] = (0, 0)
-    """The highest (term, attempt) that we have seen."""
+    """The highest (term, attempt) that we have seen. We decline any round with a lower one."""
     offer: Offer | None = None
     """Our contribution to the newest round that has asked for one."""
     round: RoundT | None = None
@@ -143,13 +145,14 @@ class FragmentProgress[RoundT = Any]:
     due_since: float | None = None
     """Since when the fragment has been due without being merged."""
     shares_done: tuple[int, float] = (-1, 0.0)
-    """The last version on which an RL round began to wait for stragglers, and when."""
+    """In RL: the last version on which we began to wait for slow learners, and when."""
     shares_late: tuple[int, float] = (-1, 0.0)
-    """The last version whose shares this node has dealt by known speeds, and when they are late."""
+    """In RL: the last version whose rollouts we divided by known speeds, and when they are due."""
     asks_for_time: bool = False
     """Whether a merge of this fragment would now disturb the machine's other work."""
     handed_at: float = 0.0
     installed_at: float = 0.0
+    """These two say when the learner was last sent a version, and when it last received one."""
     loss_then: float | None = None
     """The learner's loss when it received `installed`."""
     paced: tuple[str, int] = ("", 0)

@@ -321,6 +321,9 @@ class CoreState:
 
         This node counts even while it is not ready, so a caller that is about to merge or mix
         checks `is_ready` too. This scans all members.
+
+        The nodes of another invite count as one. Each node of our own invite counts separately, as
+        it does in our rounds, so that nodes which share an invite can merge with each other.
         """
         return self.keyring.count_members(self.ready_peers) + 1 < self.config.times.quorum
 
@@ -328,7 +331,7 @@ class CoreState:
     def num_learners(self) -> int:
         """The number of nodes that train or soon may, at least 1. This scans all members."""
         others = sum(map(self._may_train, self.membership.members.values()))
-        return max(1, self.has_learner + others)
+        return max(1, int(self.has_learner) + others)
 
     def _may_train(self, member: Member) -> bool:
         if member.heartbeat:
@@ -365,7 +368,7 @@ class CoreState:
         return 0
 
     def share_to_keep(self, register: FragmentProgress) -> float:
-        """Returns the share of its unmerged work that the learner keeps when it gets the head."""
+        """Returns the share of its unmerged work that the learner keeps when it gets a merge."""
         return 0.0
 
     def should_skip_install(self, register: FragmentProgress) -> bool:

@@ -1,5 +1,8 @@
 """Asks donors for a fragment's state, when the node joins, falls behind, or finds it damaged.
 
+A *donor* is any peer that holds the fragment, or this node's own disk. We first request its merge
+records. A *catch-up* then loads a snapshot, replays merges, or does both.
+
 Each fragment has at most one request and one catch-up under way, and a failure leads to a backoff.
 Each strategy has a subclass, which decides which of a donor's states to trust.
 
@@ -83,10 +86,11 @@ class StateFetcher:
         A download that is skipped is not lost, because later heartbeats announce it again.
         """
         busy = [r for r in self.node.registers if r.busy]
-        if len(busy) < 2 * CATCH_UPS_MAX:
-            needs_state = register is not None and self._needs_state(register)
-            busy = [r for r in busy if self._needs_state(r) == needs_state]
-        return len(busy) >= CATCH_UPS_MAX
+        if len(busy) >= 2 * CATCH_UPS_MAX:
+            return True
+        needs_state = register is not None and self._needs_state(register)
+        of_same_kind = [r for r in busy if self._needs_state(r) == needs_state]
+        return len(of_same_kind) >= CATCH_UPS_MAX
 
     def _needs_state(self, register: FragmentProgress) -> bool:
         """Returns whether the fragment is downloading a snapshot, or will have to."""
@@ -182,7 +186,8 @@ def better_heads(node: CoreState, register: FragmentProgress) -> list[Head]:
         for member, heartbeat in node.membership.recent_heartbeats(node.now)
         if register.gains_from_head(heartbeat.heads[p])
         and rollback.allows(node, p, heartbeat.heads[p])
-        and (heartbeat.has_learner or not node.config.gossip)  # An observer's copy lags.
+        # In gossip, a node without a learner only has a lagging copy.
+        and (heartbeat.has_learner or not node.config.gossip)
         and may_follow(node, member.peer)
         and node.failed_donors.count(member.peer) < UNBELIEVED_AFTER
     ]

@@ -55,7 +55,7 @@ class LineageChange:
     tokens_before: int
     """The merged tokens of the old model."""
     epoch: int | None
-    """The epoch of the old model, or None if the owner's rollback has ruled that model out."""
+    """The number of the rollback that the old model follows; None if a newer one rules it out."""
     active_at: float
     """When a missing fragment was last being fetched, or was last offered by a member."""
     donor: PeerId | None = None
@@ -75,13 +75,13 @@ class LearnerView:
     stepped_at: float = float("-inf")
     """When the learner last finished a step, or was last known to be waiting."""
     is_resting: bool = False
-    """Whether the learner has used up its `Allowance` or ended its loop, and waits for a merge."""
+    """Whether the learner waits for a merge, having trained its share or ended its loop."""
     busy_until: float = float("-inf")
     """The expected end of the update that was under way when the learner was told to rest."""
     evaluating_since: float | None = None
     """When the learner's current evaluation began, or None if it is not evaluating."""
     excused_until: float = float("-inf")
-    """Until when heartbeats say that the learner evaluates; see `learner.evaluating_changed`."""
+    """Until when our heartbeats ask the others to wait, because the learner has to evaluate."""
     batches_tag: int = 0
     """A digest of the first batches of an attached script; 0 if there is none."""
     at_loop_end: Totals | None = None
@@ -127,7 +127,7 @@ class Wait:
     reason: str = ""
     """Tells the user whom the learner rests for, and how long. It is empty if for nobody."""
     left_s: tuple[tuple[int, int], ...] = ()
-    """What our heartbeats carry as `waits`."""
+    """For our heartbeats: a hash of each absent member's invite, and the seconds left to wait."""
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""Describes unwitnessed work without a check. The core saves that, and an export reads it."""
+"""Describes unwitnessed work that a node has kept unchecked, so that an export can warn of it."""
 
 from typing import NamedTuple
 
@@ -9,5 +9,6 @@ class UncheckedWork(NamedTuple):
     peer: str
     name: str
     num_merges_before: int
-    """The merges of the model before that work. Any later model contains some of it."""
+    """The model's number of merges before that work. A model with more contains some of it."""
     epoch: int
+    """The number of the owner's newest rollback when the work was kept, or 0."""

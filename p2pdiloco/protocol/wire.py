@@ -91,7 +91,9 @@ class Head(NamedTuple):
     digest: Digest
     tokens_total: Count
     tokens_witnessed: Count = 0
+    """The part of `tokens_total` that members of two invites have signed."""
     epoch: Count = 0
+    """The number of the owner's rollback that the lineage follows, or 0. It is no data epoch."""
 
     @property
     def weight(self) -> Weight:
@@ -101,8 +103,13 @@ class Head(NamedTuple):
 
 
 NO_HEAD = Head(-1, "0" * 64, 0)
-_ShortHead = Annotated[Head, PlainSerializer(lambda head: head[: 5 if any(head[3:]) else 3])]
-"""A head without its last two fields where they are 0, which shortens every heartbeat."""
+_ShortHead = Annotated[
+    Head, PlainSerializer(lambda head: tuple(head) if any(head[3:]) else head[:3])
+]
+"""A head that is sent as its first three fields if `tokens_witnessed` and `epoch` are both 0.
+
+That shortens the heartbeat, and the receiver fills in the defaults.
+"""
 
 
 def head_of(chain: Chain | None) -> Head:
@@ -118,7 +125,7 @@ class Seal(NamedTuple):
 
     heads: Annotated[tuple[Head, ...], Field(max_length=FRAGMENTS_MAX)]
     last_order: Count
-    """The number of the newest order that the owner had given by then, or 0."""
+    """The number of the owner's newest order when it sealed, or 0. Only a later one can resume."""
 
     def holds_under(self, log: OrderLog) -> bool:
         """Returns whether the log has no later order that may have resumed the run."""
@@ -212,7 +219,10 @@ class Heartbeat:
     speed: Annotated[Speed | None, OMITTED_IF_EMPTY] = None
     """The sender's speed, while its learner is stepping."""
     least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """The steps per update that suit the sender's learner, if more than one; see `BatchRule`."""
+    """The fewest inner steps that the sender's learner combines into one optimizer update.
+
+    It is sent as 0 if it is 1. The plan sizes its rounds by the fastest learner's updates.
+    """
     shares_cores: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether merges hold up the sender's learner; see `CpuBudget`."""
     gradient_norm: Annotated[float, Field(ge=0, le=GRADIENT_NORM_MAX), OMITTED_IF_EMPTY] = 0.0
@@ -229,7 +239,7 @@ class Heartbeat:
     tallies: Annotated[
         tuple[tuple[Count, Count], ...], Field(max_length=TALLIES_MAX), OMITTED_IF_EMPTY
     ] = ()
-    """A sample of the members' token counts; see `Tally`."""
+    """In a run that gossips: the `tag_of_peer` and the trained tokens of some members."""
 
     # Its data.
     reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
@@ -237,7 +247,7 @@ class Heartbeat:
     data_size: Annotated[DataSize | None, OMITTED_IF_EMPTY] = None
     """The size of the sender's own data; see `presence/attendance.py`."""
     batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """A digest of an attached script's first batches."""
+    """A hash of an attached script's first batches, to warn of two that draw the same data."""
 
     # The owner's orders, and the waits for members.
     orders: Annotated[tuple[Count, Count] | None, OMITTED_IF_EMPTY] = None
@@ -270,7 +280,7 @@ class Heartbeat:
     is_sealed: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is the owner's node, and its heads are the final model."""
     last_order: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """The number of the sender's newest order, if it `is_sealed`."""
+    """If `is_sealed`, the number of the owner's newest order. With `heads`, it makes a `Seal`."""
 
     # RL runs.
     learning_speed: Annotated[Seconds, OMITTED_IF_EMPTY] = 0.0

@@ -3,8 +3,8 @@
 A run ends when enough tokens have been merged, but a fast learner could train a short run several
 times over while a single merge is under way. The learner therefore rests once it has trained its
 share. Its work is then merged at once, and if that does not reach the end, the remaining tokens are
-shared out again. While the run waits for a member, only the tokens of its head start are shared
-out; see `presence/attendance.py`.
+shared out again. While the run waits for an absent member, the learners train only up to an earlier
+limit, the *head start*; see `presence/attendance.py`.
 
 The learner enforces the limit itself, because it reports its steps only a few times a second.
 """
@@ -83,16 +83,20 @@ class Allowance:
         surplus = SURPLUS if node.config.adaptive else SURPLUS_UNHURRIED
         tokens = node.wait.head_start or node.end_tokens
         left = max(0, math.ceil(self._progress.share_left((1 + surplus) * tokens)))
-        return left if left or self._may_rest() else None
+        has_rested_too_long = left == 0 and not self._may_rest()
+        return None if has_rested_too_long else left
 
     def _may_rest(self) -> bool:
         """Returns whether the learner may go on resting, or has waited too long for a merge."""
         node = self._node
         merged = self._progress.tokens_merged
-        if self._rest[0] != merged or self._progress.merges_when_resting or node.lacks_quorum:
+        merged_before, _ = self._rest
+        # The wait starts anew after a merge, and while further steps would not bring one about.
+        if merged_before != merged or self._progress.merges_when_resting or node.lacks_quorum:
             self._rest = merged, node.now
         period_s = (
             node.plan.period_s if node.plan else node.times.inner_steps * pace.swarm_step_s(node)
         )
         patience_s = REST_MAX_S * node.membership.slowness + REST_MAX_PERIODS * period_s
-        return node.now < self._rest[1] + patience_s
+        _, resting_since = self._rest
+        return node.now < resting_since + patience_s

@@ -181,6 +181,7 @@ def final_totals(node: CoreState) -> Totals:
             if ledger is node.ledger:
                 ledger = deepcopy(ledger)
             p = register.index
+            # All pending tokens are booked as lost, and the merged ones are then credited.
             ledger.settle(p, record.version, merged=0, offered=0, kind="lost", reason=AFTER_END)
             ledger.revise(p, record.version, merged)
     return ledger.totals([r.index for r in node.registers if r.installed == r.version])
@@ -241,4 +242,5 @@ def _stands_still(node: CoreState) -> bool:
     still_at = node.stall.active_at + limit_s + (0.0 if step_s else PATIENCE_S)
     if node.end.since is None:
         return node.now > still_at
+    # The end of the run pauses the learner, so it must have stalled before that.
     return node.end.since > still_at and node.now > still_at + PATIENCE_S

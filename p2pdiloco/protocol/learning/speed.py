@@ -4,7 +4,8 @@ Each member measures its own speed, and announces it in its heartbeats. All node
 at the same sum, and at the same time left. These speeds steer no round. Rounds must follow a change
 within seconds, so they are planned from the last steps, whose speed is `CoreState.tokens_per_s`.
 
-An RL learner also announces its *learning speed*, by which the rollouts are shared out.
+`SpeedMeter` measures our own speed, and `SpeedBounds` caps those that the others announce. An RL
+learner also announces its *learning speed*, by which the rollouts are shared out.
 
 The time left is the tokens that are not yet merged, divided by the sum of the speeds. It therefore
 assumes that all work is merged.
@@ -22,9 +23,9 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat, Speed
 
 WINDOW_S = 600.0
-"""The time over which the speed is measured. It spans several merges and long chats."""
+"""The time over which the speed is measured. It spans several merges, and even very slow steps."""
 MARK_EVERY_S = 5.0
-"""The steps by which the window's start moves. They bound the memory of a fast learner."""
+"""The window's start advances in jumps of this long, so that few marks have to be kept."""
 GAP_MAX_S = 30.0
 """A longer gap between two events means that this machine has slept, and counts as this."""
 ROUGH_STEPS = 50
@@ -87,14 +88,15 @@ class SpeedMeter:
 
     @property
     def _has_stopped(self) -> bool:
-        """Whether a stall has lasted for longer than any one long chat would explain."""
+        """Whether a stall has lasted for longer than a step on a very long example could take."""
         still_s = self._seconds - self._done.seconds
         return self._node.stall.is_stalled and bool(self._done.steps) and still_s > WINDOW_S / 2
 
     def _add(self, event: events.StepsDone) -> None:
         node = self._node
         before = self._done
-        # The share of answers varies so much that the `tokens` of 50 chats are still 6 % off.
+        # `tokens` counts only a chat's answers. Their share varies so much that the sum over 50
+        # chats is still 6 % off, so the count at the data's mean share is preferred.
         tokens = event.typical_tokens or event.tokens
         if not before.steps:
             if not (event.tokens and node.tokens_per_s):

@@ -16,10 +16,11 @@ cannot prolong it.
 Without `security.robust`, as in gossip, nobody is expected before joining, and all members share
 one wait.
 
-The head start is one epoch of the present members, so that `finish` gets a trained model which has
-not overfitted their data. When a newcomer announces its data, the roster adds the head start to the
-end, so that the rates are still high. Only the owner's node goes ahead of a member that has joined,
-because that member would refuse anybody else's unwitnessed work for forgetting its data.
+The head start is one epoch of the present members' data; see `Attendance._head_start`. When a
+newcomer announces its data, the roster moves the end back by the head start, so that the learning
+rates have not yet decayed when that data is trained on.
+
+`Attendance` keeps the waits on every node, and the bootstrap peer calls `next_roster`.
 """
 
 import math
@@ -61,9 +62,10 @@ SIZE_GROWTH_MIN = 1.25
 COOL_DOWN_FACTOR = 1.2
 """An end moves no closer than this multiple of the merged tokens, so that the rates still decay."""
 ORDERS_USED_MAX = ORDERS_MAX // 4
-"""Beyond this many orders only the owner causes a roster, so that members cannot fill the log."""
+"""Beyond this many orders no roster directly follows another, so members cannot fill the log."""
 DOWNLOAD_ORDERS_MAX = ORDERS_USED_MAX // 4
-"""Beyond this many no download is listed, so that one that keeps failing leaves room for sizes."""
+"""Beyond this many orders, rosters stop marking downloads. One that kept failing would otherwise
+use up the orders that are needed to list the members' data."""
 
 
 class Attendance:
@@ -80,8 +82,11 @@ class Attendance:
         self._present: set[str] | None = None
         """Who was here last before the run's end, or None if this node has started after it."""
         self._left_s: dict[str, float] = {}
+        """For each expected invite, how much longer the run would wait for it."""
         self._joined: set[str] = set()
+        """The expected invites that have announced their data."""
         self._merged: set[str] = set()
+        """The present invites whose work has been merged. Only they regain time to be awaited."""
         self._tokens_merged = 0
         self._updated_at = node.now
 
@@ -194,8 +199,9 @@ class Attendance:
         """Returns the tokens up to which the run trains while it awaits a member.
 
         That is one epoch of those who are present, which gives `finish` a trained model, and does
-        not overfit their data. Only the owner goes ahead of a member that has joined a run under
-        way: that member would refuse anybody else's unwitnessed work for forgetting its data.
+        not overfit their data. It is 0 if a run under way awaits a member that has joined, unless
+        the owner's node trains. That member would refuse anybody else's unwitnessed work, because
+        the model would have forgotten its data.
         """
         node = self._node
         assert node.end_tokens
@@ -220,7 +226,7 @@ class Attendance:
         return tuple((tag_of_peer(invite), seconds) for invite, seconds in left_s.items())
 
     def _is_excused(self, entry: RosterEntry) -> bool:
-        """Returns whether the owner has ended this wait. Until the next roster, all are ended."""
+        """Returns whether the owner has ended this wait. A `start` after the roster ends all."""
         log = self._node.orders
         return entry.is_excused or log.last_start > log.roster.last_start
 

@@ -56,7 +56,8 @@ class CommonStart:
         if node.is_ending or node.orders.has_start:
             return "the owner has ordered it"
         heard = [h for _, h in node.membership.recent_heartbeats(node.now, MEMBERS_MAX)]
-        if is_loaded(node) + sum(h.is_loaded for h in heard) >= num:
+        num_loaded = int(is_loaded(node)) + sum(h.is_loaded for h in heard)
+        if num_loaded >= num:
             return f"{num} of {num} members are ready"
         has_merged = any(register.version > 0 for register in node.registers)
         has_learnt = has_merged or node.config.initial_tokens > 0
@@ -78,7 +79,7 @@ class CommonStart:
         for peer, stage in {**loading, **away, **self.invites.stages}.items():
             if peer not in loaded and peer != node.config.me:
                 names_by_stage.setdefault(stage, []).append(self._name(peer))
-        ready = is_loaded(node) + len(loaded)
+        ready = int(is_loaded(node)) + len(loaded)
         parts = [f"{ready} of {num} members {'is' if ready == 1 else 'are'} ready"]
         for stage, names in islice(names_by_stage.items(), NAMES_SHOWN):
             parts.append(f"{_names_with_verb(names)} {stage}")
@@ -87,7 +88,7 @@ class CommonStart:
             parts.append(f"{missing} {'has' if missing == 1 else 'have'} not joined yet")
         unused = self.invites.unused
         if missing > 0 and unused:
-            invites = "invites" if unused[1:] else "invite"
+            invites = "invites" if len(unused) > 1 else "invite"
             parts.append(f"nobody has used the {invites} of {name_list(unused)}")
         remedy = " `p2pdiloco start` starts without them." if node.config.is_owner else ""
         return f"Waiting to start: {'; '.join(parts)}.{remedy}"

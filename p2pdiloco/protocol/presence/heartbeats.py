@@ -102,16 +102,18 @@ class Heartbeats:
         """Decides whether heartbeats may be skipped at present, and ends the expired skips."""
         state = self.state
         membership = state.membership
-        is_stretched = membership.tells_all(state.now)
-        membership.own_mb_s = state.uplink_mb_s if is_stretched else None
+        is_small = membership.tells_all(state.now)
+        # Without our uplink, `Membership.stretch` is 1 for every peer, and nothing is skipped.
+        membership.own_mb_s = state.uplink_mb_s if is_small else None
         is_steady = (state.is_ready or state.config.is_owner) and not state.is_ending
-        skipped = self._skipped_until.items() if is_stretched and is_steady else ()
+        skipped = self._skipped_until.items() if is_small and is_steady else ()
         self._skipped_until = {peer: until for peer, until in skipped if until > state.now}
 
     def _send(self, peer: PeerId, message: Heartbeat) -> None:
         """Sends a heartbeat, and decides how many of the following ones this peer does without.
 
-        That number follows from the uplink in this very message, as the peer's timeout for us does.
+        On a slow link, only one heartbeat in `stretch` is sent. The peer lengthens its timeout for
+        us by the same factor, which it computes from the uplink that this message states.
         """
         state = self.state
         membership = state.membership

@@ -119,7 +119,8 @@ class Contributor:
 class Subject(NamedTuple):
     """The facts about a round that its contributors sign, in a robust run.
 
-    The token counts cover the lineage up to the parent, since the merge itself does not exist yet.
+    Its fields mean what they do in `Record`. But the token counts cover the lineage only up to the
+    parent, since the merge itself does not exist yet.
     """
 
     fragment: FragmentIndex
@@ -254,7 +255,10 @@ class Record:
     credentials: Annotated[tuple[Credential, ...], Field(max_length=3), OMITTED_IF_EMPTY] = ()
     """In a robust run: the synchronizer's credential, then the `witnesses`'."""
     tokens_attested: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """The tokens of the witnessed merges before this one, as its contributors have signed them."""
+    """The tokens of the witnessed merges before this one, as its contributors have signed them.
+
+    They become the lineage's `tokens_witnessed` if this merge is witnessed too.
+    """
     voucher: Annotated[Voucher | None, OMITTED_IF_EMPTY] = None
     """The proof of the last witnessed merge, if this one is unwitnessed."""
     made_at_ms: Annotated[Count, OMITTED_IF_EMPTY] = 0

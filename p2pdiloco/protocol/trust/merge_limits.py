@@ -2,6 +2,11 @@
 
 Every node can check them from the merge records alone, without any tensor. They therefore also bind
 a synchronizer that merges only its own contribution.
+
+- Each contributor signs, or *attests*, its steps, its tokens and its payload's digest.
+- Steps count only up to a limit, for one contributor and for all together. The tokens beyond that
+  are *discounted*: they are merged, but do not advance the run. H is the spec's steps per period.
+- A merge is clipped to a norm limit, which follows from its parent's norm and limit.
 """
 
 from collections.abc import Sequence
@@ -53,19 +58,19 @@ def subject_of(record: Record) -> str:
 
 
 def attest(
-    signer: Signer, run_id: str, parent: str, part: Contributor, digest: str, num_bytes: int
+    signer: Signer, run_id: str, subject: str, part: Contributor, digest: str, num_bytes: int
 ) -> Attestation:
-    """Signs our counters and payload for the merge that follows `parent`."""
-    signature = signer.sign(_bytes_to_sign(run_id, parent, part, digest, num_bytes))
+    """Signs our counters and payload for the round that `subject` names; see `subject_of`."""
+    signature = signer.sign(_bytes_to_sign(run_id, subject, part, digest, num_bytes))
     return Attestation(digest, num_bytes, signature)
 
 
-def is_attested(signer: Signer, run_id: str, parent: str, part: Contributor) -> bool:
-    """Returns whether the contributor has signed its counts for the merge that follows `parent`."""
+def is_attested(signer: Signer, run_id: str, subject: str, part: Contributor) -> bool:
+    """Returns whether the contributor has signed its counts for the round that `subject` names."""
     if part.attestation is None:
         return False
     digest, num_bytes, signature = part.attestation
-    signed = _bytes_to_sign(run_id, parent, part, digest, num_bytes)
+    signed = _bytes_to_sign(run_id, subject, part, digest, num_bytes)
     return signer.verify(part.peer, signed, signature)
 
 
@@ -89,6 +94,7 @@ def member_steps_limit(parts: Sequence[Contributor], config: NodeConfig, grouped
     steps = [part.steps for part in parts]
     members = {part.member for part in parts}
     steps_per_member = [median_low(p.steps for p in parts if p.member == each) for each in members]
+    # The highest claim is left out, so that it cannot raise its own limit.
     others = sorted(steps_per_member if len(steps_per_member) > 1 else steps)[:-1]
     usual = max(_steps_floor(parts, config, grouped), median_low(others or [0]))
     return max(STEPS_RATIO_MAX * usual, _planned_steps(1, config))
@@ -133,8 +139,9 @@ def norm_limit_after(
         return 0.0
     had_room = parent.density == DENSE and parent.is_final
     before = parent.norm_limit / (NORM_HEADROOM_DENSE if had_room else 1.0)
-    keeps_at_zero = config and config.rolls_out
-    limit = before if keeps_at_zero and not parent.norm else next_norm_limit(parent.norm, before)
+    # An RL step may have no gradient at all, which must not lower the limit.
+    was_empty_rl_step = config and config.rolls_out and not parent.norm
+    limit = before if was_empty_rl_step else next_norm_limit(parent.norm, before)
     has_room = density == DENSE and is_final
     return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if has_room else limit
 
@@ -192,7 +199,7 @@ def _planned_steps(num_parts: int, config: NodeConfig) -> int:
 
 
 def _bytes_to_sign(
-    run_id: str, parent: str, part: Contributor, digest: str, num_bytes: int
+    run_id: str, subject: str, part: Contributor, digest: str, num_bytes: int
 ) -> bytes:
-    fields = (run_id, parent, part.steps, part.tokens, digest, num_bytes)
+    fields = (run_id, subject, part.steps, part.tokens, digest, num_bytes)
     return "/".join(["p2pdiloco contribution", *map(str, fields)]).encode()
