@@ -1,11 +1,11 @@
 """Decides when a node of a gossip run takes another member's state, and fetches that.
 
 A node needs such a state when it joins, and when its own is damaged. Until the end, a node without
-a learner also copies some member's state from time to time.
+a learner, called an *observer*, also copies some member's state from time to time.
 
 Gossip leaves each member with a state of its own. At the end of the run each member finishes its
 round, and all then adopt the same model. They prefer the one that the bootstrap peer has sealed,
-then one that is confirmed, and then the one with the most rounds.
+then one that two nodes have confirmed to each other, and then the one with the most rounds.
 """
 
 import statistics
@@ -80,7 +80,7 @@ class GossipFetcher(StateFetcher):
         usable = [
             snapshot
             for snapshot in offered
-            if (snapshot.version or snapshot.state_digest == genesis)
+            if (snapshot.version != 0 or snapshot.state_digest == genesis)
             and self._is_near(register, snapshot.version)
         ]
         if not usable:
@@ -112,6 +112,8 @@ class GossipFetcher(StateFetcher):
         is_own = register.catch_up.source == node.me
         adopts = register.catch_up.action.is_revert
         reason = OUTVOTED if adopts else REPLACED
+        # Tokens that only our old state had are lost. A state from our own disk still has those up
+        # to its version, and a peer's has none.
         node.ledger.lose_carried(register.index, event.version if is_own else -1, reason)
         register.chain = Chain(event.version, event.state_digest)
         register.newest_seen = event.version

@@ -13,8 +13,8 @@ exchange is settled:
       +--> missed (their vector is lost, but they may mix ours in)
 
 A partner that hears "missed" goes from half to whole, so the exchange counts at only one end. Only
-Mix1 has such one-sided exchanges, and `LinkHistory` limits them. If both ends miss, the
-exchange is void.
+Mix1, the background mix of parameters, has such one-sided exchanges, and `LinkHistory` limits them.
+If both ends miss, the exchange is void.
 
 A partner's report of void also voids an end that is already whole.
 

@@ -13,6 +13,9 @@ A round without a Mix2 goes from TRAINING straight to FINISHING.
 A fragment's version is the number of its round. A round ends when the median learner has taken H
 steps in it, and a node that is behind the median skips ahead. The partners follow from the list of
 members (`topology.py`), and both ends agree on whether an exchange counts (`pair_exchange.py`).
+In names, `starts` are the exchanges of Mix1 and `outers` those of Mix2, and `links` are either. A
+`Link` is one end's report on an exchange, and a *row* has the weight of each partner.
+
 In the paper, a learner waits for a late Mix1. Ours keeps training, which lengthens the round.
 
 A lost vector of Mix1 is fetched again only if the round has time for that. Otherwise the round ends
@@ -204,7 +207,7 @@ class Gossiper:
         self.node.do(FetchMix(links.mix, peer, idle_timeout_s))
 
     def _history(self, mix: MixId, peer: PeerId) -> LinkHistory | None:
-        """Returns the history of the link, if this mix may be one-sided."""
+        """Returns the partner's history in Mix1. Mix2 is never one-sided, and has none."""
         return self._histories[mix.fragment][peer] if mix.part == "start" else None
 
     def _period_s(self) -> float:
@@ -265,7 +268,7 @@ class Gossiper:
         """Whether another transfer fits into the round. The partner's next report starts it."""
         node = self.node
         if links.mix.part == "outer":
-            # A plan lets the learner wait for one transfer. Fixed rounds rely on every Mix2.
+            # An adaptive plan allows for only one transfer. Fixed rounds need every Mix2, so retry.
             return node.plan is None
         retry_s = node.membership.heartbeat_s + (node.plan.sync_s if node.plan else 0.0)
         return node.now + retry_s < links.begun + self._period_s()
@@ -514,8 +517,9 @@ class Gossiper:
         round_.stage = GossipStage.FINISHING
         round_.next_version = self._next_version(register)
         round_.closed_at = self.node.now
-        # Adaptive rounds take half a step. With a whole one, twice the weight would replace our
-        # start by the partner's.
+        # `compensated` doubles the weight of a partner that does not mix our vector in. That suits
+        # only adaptive rounds, which move halfway to the mean. In others it would replace our
+        # parameters by the partner's.
         starts = round_.starts.compensated() if self.plan.sizes else round_.starts.received()
         action = FinishRound(
             fragment=register.index,

@@ -1,4 +1,9 @@
-"""Derives gossip's partners, tensors and memory from a run spec."""
+"""Derives gossip's partners, tensors and memory from a run spec.
+
+A round has up to two mixes. Mix1 averages the partners' parameters in the background, and Mix2
+their outer gradients while the learner waits. An adaptive run ends with a *last mix* of all models.
+A partner that returns regularly keeps a copy of our parameters, and is sent only the *difference*.
+"""
 
 from p2pdiloco.compress.codec import PIECE_VALUES, expected_bytes
 from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat

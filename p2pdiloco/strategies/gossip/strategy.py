@@ -46,7 +46,7 @@ class GossipState(CoreState):
         own_mb_s = self.uplink_mb_s if self.is_ready else 0.0
         uplinks_mb_s = [own_mb_s, *(heartbeat.uplink_mb_s for heartbeat in heard)]
         steps_s = [self.step_s, *(heartbeat.step_s for heartbeat in heard)]
-        num_members = max(1, len(self.ready_peers) + self.is_ready)
+        num_members = max(1, len(self.ready_peers) + int(self.is_ready))
         measured = Measurements(
             steps_s=[step_s for step_s in steps_s if step_s],
             uplinks=[1e6 * mb_s for mb_s in uplinks_mb_s if mb_s],
@@ -112,7 +112,7 @@ class GossipStrategy(Strategy):
     @property
     def tokens_merged(self) -> int:
         """The tokens of all members' finished rounds, as far as we have heard of them."""
-        # The tally counts each token once for every fragment.
+        # `tally` adds up the members' counts, which have each token once for every fragment.
         tallied = self.state.tally.total // len(self.state.registers)
         return self.state.config.initial_tokens + tallied
 

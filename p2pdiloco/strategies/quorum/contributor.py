@@ -10,6 +10,7 @@ through these steps:
    lost.
 
 In a round of two stages, an aggregator invites us, and `upstream` names the synchronizer above it.
+A round's *fence* is its (term, attempt), and we decline a round if we have seen a higher one.
 """
 
 from p2pdiloco.display import short_id
@@ -156,7 +157,8 @@ def _may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool
     if not elected or invite in (node.keyring.invite_of(node.me), node.keyring.invite_of(elected)):
         return True
     newest = register.chain.records[-max(TURNS_SEEN, 4 * node.config.term_merges) :]
-    return 2 * sum(record.invite == invite for record in newest) <= max(len(newest), TURNS_SEEN)
+    num_led = sum(record.invite == invite for record in newest)
+    return 2 * num_led <= max(len(newest), TURNS_SEEN)
 
 
 def _reason_not_to_trust(node: QuorumState, register: QuorumRegister, sender: PeerId) -> str | None:
@@ -184,9 +186,8 @@ def _reason_not_to_offer(
         return DeclineReason.NOT_RUNNING
     if _sits_out(node, round_id):
         return DeclineReason.SLOW_UPLINK
-    if (
-        node.stall.is_stalled and not node.stragglers.is_slow
-    ):  # A slow learner offers its last snapshot.
+    # A slow learner can offer its last snapshot even while it is stalled.
+    if node.stall.is_stalled and not node.stragglers.is_slow:
         return "the learner stands still"
     is_too_late = node.is_ending and not node.step_s  # Its first step would be overwritten.
     answers_now = node.stragglers.is_slow and node.stragglers.hold_answer_until() is None
@@ -201,17 +202,17 @@ def _sits_out(node: QuorumState, round_id: RoundId) -> bool:
     return (round_id.version + round_id.fragment) % stride != 0
 
 
-def _offer_stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) -> bool:
-    """Returns whether our offer to another synchronizer stands against the sender's round.
+def _offer_stands(node: QuorumState, offer: Offer, leader: PeerId, round_id: RoundId) -> bool:
+    """Returns whether our offer to another synchronizer stands against the round of `leader`.
 
     Only the elected peer may take the offer over. That holds even for the same round, which two
     peers may open while their views of the membership still differ.
     """
-    due = offer.round.version == round_id.version and node.is_alive(offer.synchronizer)
+    is_current = offer.round.version == round_id.version and node.is_alive(offer.synchronizer)
     return (
-        due
+        is_current
         and offer.synchronizer not in node.faulty
-        and not node.elections.is_turn_of(sender, round_id)
+        and not node.elections.is_turn_of(leader, round_id)
     )
 
 
@@ -227,14 +228,14 @@ def decline(
     register = node.registers[round_id.fragment]
     witness = None
     lacks_step = reason is DeclineReason.NO_NEW_STEP
-    is_at_work = lacks_step and node.stragglers.is_slow and not node.stall.is_stalled
-    is_at_work |= reason is DeclineReason.SLOW_UPLINK
+    is_mid_update = lacks_step and node.stragglers.is_slow and not node.stall.is_stalled
+    may_witness = is_mid_update or reason is DeclineReason.SLOW_UPLINK
     if node.config.rolls_out and node.config.adaptive and register.local_steps:
         # Steps without any tokens mean that our share of the rollouts was empty.
-        is_at_work = not node.ledger.pending[register.index]
+        may_witness = not node.ledger.pending[register.index]
     is_on_head = register.chain and register.chain.digest == parent
     is_on_trial = register.index in node.trial.fragments
-    if node.config.is_robust and is_at_work and is_on_head and not is_on_trial:
+    if node.config.is_robust and may_witness and is_on_head and not is_on_trial:
         subject = node.trust.subject(register.index, parent, synchronizer)
         witness = witnesses.attest_as_bystander(node.signer, node.config, subject)
     if synchronizer != node.me:
@@ -287,7 +288,11 @@ def _lacks_last_step(node: QuorumState, register: QuorumRegister) -> bool:
 
 
 def _would_end_unwitnessed(node: QuorumState, register: QuorumRegister) -> bool:
-    """Returns whether the last round has one member's steps, which all would have to check."""
+    """Returns whether the last merge would be unwitnessed unless our learner takes one more step.
+
+    That is so if at most one other invite has steps to contribute. Every node would then have to
+    check that merge in a trial.
+    """
     if not (node.is_ending and node.end_tokens and node.config.is_robust and register.offer):
         return False
     if not 0 < node.step_s < gather_timeout_s(node) / 4 or len(node.training_invites()) < 2:

@@ -2,7 +2,10 @@
 
 Usually that is when the median learner has taken a period's steps. A busy machine may *ask for
 time*, which puts the round off for a limited number of steps; see `pacing/schedule.py`. Rounds near
-the end of the run open early, and that of an RL step is the only one that waits for stragglers.
+the end of the run open early.
+
+In RL, each learner trains on its *share* of a step's rollouts, and the round waits for all shares
+for a limited time. No other kind of round waits for stragglers before it opens.
 
 Throughout, `others` has the other nodes that can contribute, each with its last heartbeat.
 """
@@ -155,6 +158,7 @@ def _is_due_early(node: QuorumState, register: QuorumRegister, others: Heard) ->
     else:
         working = learners_progress(node, register, not_resting)
     opens = pace.window(node, register).opens
+    # The round opens once half of the throughput rests, or all who still work have done a period.
     return any(steps) and (is_half_resting or all(each.steps >= opens for each in working))
 
 
@@ -191,9 +195,9 @@ def _is_rl_step_due(
     have. Learners with an empty share do not count, nor do those that are busy with an earlier
     step.
 
-    Once the median learner or our own is done, the others get a limited time, which ends when the
-    dispatcher has said that their shares are late. Only those count that are known to be fast
-    enough for a share of some size. A straggler's work goes into the next merge.
+    Once the median learner or our own is done, the others get a limited time. It ends at the latest
+    when their shares were due (`shares_late`). A learner that is over `SLOWNESS_MAX` times slower
+    than the fastest is not awaited. A straggler's work goes into the next merge.
     """
     working = [each for each in learners if each.has_tokens or not each.is_done]
     if not working:

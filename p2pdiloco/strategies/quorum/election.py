@@ -77,7 +77,7 @@ def term_of(version: int, term_merges: int) -> int:
 
 
 class Turn(NamedTuple):
-    """The post that one election fills: an attempt of a term, for one `slot` of synchronizers."""
+    """Identifies one election. Fragments in the same `slot` share their synchronizer."""
 
     term: int
     attempt: int
@@ -134,7 +134,9 @@ class Seats:
 
     def __init__(self) -> None:
         self.keys: dict[PeerId, dict[PeerId, float]] = {}
+        """For each invite, the weight of each of its keys, which are its nodes' peer ids."""
         self.weights: dict[PeerId, float] = {}
+        """The weight of each invite. An invite is typed as a `PeerId`, so that it can be drawn."""
 
     def update(
         self, candidates: Mapping[PeerId, float], invite_of: Callable[[PeerId], str]
@@ -158,7 +160,10 @@ class Seats:
 
 
 def _shunned(share_of_median: float) -> float:
-    """Returns a weight that uses the whole range of `weight`, whatever the median uplink is."""
+    """Returns an invite's weight, given its uplink as a share of the median's.
+
+    The median gets the highest value that `weight` returns, which leaves the most room below it.
+    """
     return weight(math.inf) * share_of_median**SHUNNING_EXPONENT
 
 
@@ -342,7 +347,10 @@ def _key(run_id: str, turn: Turn, peer: PeerId, weight: float) -> tuple[float, P
 
 
 def score(digest: bytes, weight: float) -> float:
-    """Turns 8 uniformly distributed bytes into a negative score."""
+    """Turns 8 uniform bytes into a negative score.
+
+    A member's chance of having the lowest score is in proportion to its `weight`.
+    """
     uniform = (int.from_bytes(digest, "big") + 0.5) / 2.0**64
     return weight / math.log(min(uniform, BELOW_ONE))
 

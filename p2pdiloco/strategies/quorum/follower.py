@@ -6,7 +6,9 @@ that was on the losing side of a partition, or whose replica has diverged.
 
 The usual case is short: a merge record is announced (`committed`), the shell downloads and applies
 its merge, and the learner gets the result (`state_reached`). In any other case we first ask a donor
-for its lineage (`records_fetched`). `offers.judge` decides whether we may follow that lineage.
+for its lineage (`records_fetched`). A *donor* is any peer that holds the fragment, or our own disk.
+It answers with a *page* of its newest records, and lists its snapshots. `offers.judge` decides
+which of those records we may follow, and those are called *admitted*.
 
 If a merge leads us to another state than its record names, we distrust our own state and reload it.
 If that happens again after the reload, we no longer follow the record.
@@ -186,6 +188,7 @@ class Follower(StateFetcher):
             register.news_at = node.now
         is_its_maker = sender == node.elections.next_term(register).synchronizer
         sync_s = node.plan.sync_s if node.plan else 0.0
+        # Where the plan knows how long a merge takes, that replaces the fixed wait.
         maker_s = NEWS_S + sync_s if sync_s else MAKER_NEWS_S
         return node.now < register.news_at + (maker_s if is_its_maker else NEWS_S)
 
@@ -249,6 +252,7 @@ class Follower(StateFetcher):
         if refusal.work and refusal.skips_maker:
             leader, term, attempt = node.elections.next_term(register)
             if leader and node.keyring.invite_of(leader) == refusal.work.invite:
+                # Moving on to the next attempt elects another synchronizer.
                 register.fence = max(register.fence, (term, attempt + 1))
         if refusal.usable and register.gains_from(refusal.usable[-1].weight):
             return refusal.usable
@@ -399,7 +403,8 @@ class Follower(StateFetcher):
                 self.synchronizer.announcer.announce(event.record, pending.source)
             if pending.action.snapshot is None and pending.target - event.version < AUDITED_LAG:
                 self.auditor.merge_applied(register, event.record, pending.is_news, event.cosine)
-        # If our own snapshot counted, we would ask forever for merges that nobody keeps.
+        # Reloading our own snapshot from before a fork must not reset the failures. We would
+        # otherwise keep trying to replay merges that no donor has any more.
         if pending.is_progress(event.version):
             register.failures = 0
         if event.version == pending.target:
@@ -443,7 +448,8 @@ class Follower(StateFetcher):
             # The merge may have failed because it is invalid.
             self.auditor.audit(register.catch_up.action.records[0])
         if register.fence[0] > election.term_of(register.version + 1, self.node.config.term_merges):
-            register.fence = (0, 0)  # We have loaded an earlier snapshot, and got no further.
+            # We got no further than an earlier snapshot, whose rounds this fence would rule out.
+            register.fence = (0, 0)
         if register.chain and register.catch_up and register.catch_up.action.snapshot:
             # Our tokens in later versions count as lost until those are replayed.
             self.node.ledger.lose_after(register.index, register.version, BRANCH)

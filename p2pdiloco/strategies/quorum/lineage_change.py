@@ -134,7 +134,10 @@ class LineageChanges:
             self._give_up(change)
 
     def _needs_whole_model(self, change: LineageChange) -> bool:
-        """Returns whether the node must not keep a mix of lineages, as it will train no more."""
+        """Returns whether the node must not keep a mix of lineages, as it will train no more.
+
+        That also requires that no rollback by the owner has ruled the old model out.
+        """
         node = self._node
         return node.is_ending and change.epoch == rollback.epoch(node) and not change.is_given_up
 
@@ -148,6 +151,7 @@ class LineageChanges:
         node = self._node
         if not all(change.has_arrived.values()):
             return True
+        # The membership never lists this node, so without a sealer or a donor this finds nobody.
         donor = node.membership.members.get(node.end.sealed_by or change.donor or node.me)
         if donor is None or donor.heartbeat is None:
             return False

@@ -13,9 +13,11 @@ A trial passes through these stages, and then returns to IDLE:
 The learner keeps training between the two evaluations. But a fragment on trial takes no part in
 rounds, because our signature in a round would vouch for the unchecked work.
 
-`offers.judge` decides which work is worth a trial. A rival's lineage is tried in the same way, but
-is kept only if its loss is lower than ours (see `Rivals`). Work that cannot be evaluated is kept,
-and remembered for the export.
+`offers.judge` decides which work is worth a trial. Work that cannot be evaluated is kept, and
+remembered so that an export can say so.
+
+A *rival* is a member that has trained alone while we did too, and that refuses our work. Its
+lineage is tried in the same way, but is kept only if its loss is lower than ours; see `Rivals`.
 """
 
 import enum
@@ -56,8 +58,8 @@ EVALUATION_TRIES = 12
 LEARNER_S = 600.0
 """At the end of the run, a node also takes the work unchecked after this long without a learner.
 
-Before the end of the run, the trial is put off until there is a learner. So it is if the node has
-heard of a seal, because the sealed model needs no check and any other is suspect.
+Before the end of the run, the trial waits until there is a learner. It also keeps waiting once the
+bootstrap peer has sealed a final model, because that model needs no check and any other is suspect.
 """
 
 
@@ -81,6 +83,7 @@ class _Progress:
     """How far one trial has come. Each trial starts with a new instance."""
 
     epoch: int = 0
+    """The number of the owner's newest rollback at the start. A later one ends the trial."""
     num_merges: int = 0
     """The merges of the model at the start of the trial."""
     first_heads: tuple[str, ...] = ()
@@ -155,7 +158,7 @@ class ModelCheck:
             self._show_refusal(self._name_work([work.invite]), work.flaw)
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
-        """Returns whether to ignore an announced head, whose records would only have to wait."""
+        """Returns whether to ignore an announced head, as the trial cannot fetch its work yet."""
         owner = ending_owner(self.node)
         if owner and owner.heartbeat and owner.heartbeat.heads[register.index] == head:
             return False
@@ -268,9 +271,8 @@ class ModelCheck:
         is_due = self._progress.evaluate_at is not None
         # The owner's node checks before its learner is up, but nobody should wait for that.
         lacks_learner = is_loading(self.node) and self.node.config.is_owner
-        self._trial.is_put_off = (is_due and not self._can_evaluate) or (
-            self.is_busy and lacks_learner
-        )
+        is_blocked = is_due and not self._can_evaluate
+        self._trial.is_put_off = is_blocked or (self.is_busy and lacks_learner)
 
     def _advance(self, beats: bool) -> None:
         if self._is_pointless(beats):
@@ -331,7 +333,10 @@ class ModelCheck:
             self._progress.evaluate_at = node.now
 
     def _hold_the_rest(self) -> None:
-        """Keeps unfetched fragments out of rounds, as a merge would outweigh the work on trial."""
+        """Keeps fragments whose work is still to be fetched out of the rounds.
+
+        A witnessed merge of such a fragment would outweigh the work on trial.
+        """
         for register in self.node.registers:
             if register.index not in self._progress.fetched and better_heads(self.node, register):
                 self._trial.awaited.add(register.index)
@@ -381,7 +386,10 @@ class ModelCheck:
 
     @property
     def _interval_s(self) -> float:
-        """How long an observer follows before it evaluates; 0 once the makers have gone."""
+        """How long a node without a learner lets the work grow before it evaluates.
+
+        It is 0 once the makers have stopped training.
+        """
         is_growing = not self.node.training_invites().isdisjoint(self._progress.makers)
         return check_period_s(self._evaluation_s) if is_growing else 0.0
 
@@ -408,7 +416,7 @@ class ModelCheck:
         node = self.node
         if not node.config.has_held_out:
             return True
-        if not node.learner_alive:  # Only the owner's node has another process for that.
+        if not node.learner_alive:  # Only the owner's node can evaluate without a learner.
             return node.config.is_owner
         return node.is_ending or not node.stall.is_stalled
 
@@ -465,7 +473,7 @@ class ModelCheck:
             return
         rise = max(0.0, self._rise + relative_rise(before, after))
         if math.isfinite(after) and self._has_owner_continued_alone:
-            rise = self._rise
+            rise = self._rise  # This trial's rise is not counted.
         losses = f"the held-out loss went from {before:.3f} to {after:.3f}"
         if rise <= (RISE_MAX if self.node.config.shares_data else RISE_MAX_OWN_DATA):
             self._rise = rise

@@ -2,6 +2,9 @@
 
 The caller has already checked the records' signatures and links. Afterwards, `transfer.py` decides
 whether a lineage that may be followed is heavier than ours, and how to reach it.
+
+The *maker* of unwitnessed work is the invite that has signed it. A *rival* is a member that has
+trained alone while we did too, and that refuses our work.
 """
 
 from dataclasses import dataclass, replace
@@ -183,7 +186,7 @@ def _is_too_brief(node: QuorumState, register: QuorumRegister, work: Unwitnessed
 def _observes_only_member(
     node: QuorumState, register: QuorumRegister, work: UnwitnessedWork
 ) -> bool:
-    """Returns whether we are the observer of a run with one invite, and protect nobody."""
+    """Returns whether we have no learner and only the maker trains, so a trial protects nobody."""
     if node.has_learner or register.index in node.trial.heads:
         return False
     head = register.chain.head if register.chain else None

@@ -33,7 +33,7 @@ def replan(node: QuorumState) -> None:
     measured = _measurements(node, heartbeats)
     times = node.config.times
     if node.config.rolls_out:
-        num_members = len(heartbeats) + node.is_ready
+        num_members = len(heartbeats) + int(node.is_ready)
         node.plan = plan_waits(times, payload_sizes, measured, num_members, node.work_s)
     elif measured.steps_s:
         node.plan = adaptive.plan_rounds(times, payload_sizes, measured)
@@ -77,6 +77,7 @@ def _track_time_alone(node: QuorumState, heartbeats: Sequence[Heartbeat]) -> Non
 def _measurements(node: QuorumState, heartbeats: Sequence[Heartbeat]) -> adaptive.Measurements:
     uplinks = [node.uplink_mb_s, *(h.uplink_mb_s for h in heartbeats)]
     scale = _scale(node, heartbeats) if node.config.fills_links else None
+    # A merge reaches the members through one fast peer, the spreader, or else down a tree.
     has_tree = scale and not scale.has_spreader and spreading.uses_trees(node)
     learners = [(node.step_s, node.learner.shares_cores)]
     learners += [(h.step_s, h.shares_cores) for h in heartbeats]
@@ -102,7 +103,7 @@ def _serving_uplinks(node: QuorumState) -> list[float]:
 def _scale(node: QuorumState, heartbeats: Sequence[Heartbeat]) -> adaptive.Scale:
     """Returns the swarm's size and the run's length. An endless run counts as half done."""
     counts_itself = node.is_ready or node.is_uplink_too_slow
-    num_members = node.keyring.count_members(node.ready_peers) + counts_itself
+    num_members = node.keyring.count_members(node.ready_peers) + int(counts_itself)
     speeds = [
         speed for speed in (node.tokens_per_s, *(h.tokens_per_s for h in heartbeats)) if speed
     ]

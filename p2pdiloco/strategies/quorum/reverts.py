@@ -17,8 +17,11 @@ Only the newest merges are judged. If some members cannot revert, the false merg
 window and the heavier lineage wins again, so the swarm does not stay split. Merges from before the
 owner's newest rollback are not judged at all.
 
-A node that lags behind judges just the merges that it lacks. If a lagging member serves no state to
-go back to, that costs the fragment 20 s, and is tried ever more seldom.
+A node that lags behind judges just the merges that it lacks. If we revert for a lagging member that
+then serves no state, the fragment idles for `REVERT_S`, and we back off from that member.
+
+`Reverts` and `OwnerRollback` watch our own lineage. The functions below them apply the same rules
+to a donor's records. A record's `epoch` is the number of the rollback under which it was made.
 """
 
 from collections.abc import Callable, Sequence
@@ -255,9 +258,9 @@ def is_usurped(node: QuorumState, records: Sequence[Record]) -> bool:
     Such a branch reaches the swarm through a newcomer that followed it before hearing the others.
     """
     recent = _since_order(node, records[-USURPED_WINDOW:]) if node.faulty else ()
-    own = [r for r in recent if all(part.peer in node.faulty for part in r.contributors)]
-    is_most = 2 * sum(r.tokens for r in own) > sum(r.tokens for r in recent)
-    return is_most and len(own) >= REVERT_DEPTH
+    by_flagged = [r for r in recent if all(part.peer in node.faulty for part in r.contributors)]
+    is_most = 2 * sum(r.tokens for r in by_flagged) > sum(r.tokens for r in recent)
+    return is_most and len(by_flagged) >= REVERT_DEPTH
 
 
 def sound_part(
@@ -265,12 +268,13 @@ def sound_part(
 ) -> tuple[Record, ...] | None:
     """Returns a donor's records up to the first discredited one, or None if they are of no use.
 
-    A merge that is merely suspect is accepted in two cases:
+    A merge is discredited if its synchronizer is proven faulty. Unless it is the very merge that
+    was proven false, it is still accepted in two cases:
 
     - The donor has no snapshot before it. Otherwise an old merge by the same member would keep
       everybody from undoing the merge that is proven false.
-    - Our own lineage has grown so far that the merge is outside the window. The donor's lineage may
-      never grow, as when it is the bootstrap peer.
+    - The merge is at least `REVERT_DEPTH` versions before our own head. We cannot wait for it to
+      grow that old in the donor's lineage, which may never grow, as at the bootstrap peer.
     """
     chain = register.chain
     revert = register.revert
@@ -288,15 +292,15 @@ def sound_part(
         return None
     if revert and revert.cause is RevertCause.USURPED and not _is_way_back(node, revert, records):
         return None
-    oldest = min((snapshot.version for snapshot in page.snapshots), default=0)
+    accepted_until = min((snapshot.version for snapshot in page.snapshots), default=0)
     if revert:
         judged = [r for r in records if r.version >= revert.version]
     else:
         judged = [r for r in records[-REVERT_DEPTH:] if chain.digest_at(r.version) != r.digest]
-        oldest = max(oldest, chain.version - REVERT_DEPTH)
+        accepted_until = max(accepted_until, chain.version - REVERT_DEPTH)
     for record in _since_order(node, judged):
         proof = proof_against(node, record.synchronizer)
-        if proof and (record.version > oldest or record == proof):
+        if proof and (record.version > accepted_until or record == proof):
             sound = records[: record.version - records[0].version]
             return sound if sound or record.version == 1 else None
     return records
@@ -331,6 +335,7 @@ def check_epoch(node: QuorumState, parent: Record | None, record: Record) -> Non
     numbered = [order for order in orders if order.number == record.epoch]
     if not numbered:
         return
+    # The slice takes this fragment's target, or nothing if the order has none for it.
     targets = [t for order in numbered for t in targets_of(order)[record.fragment :][:1]]
     if parent and parent.epoch < record.epoch:
         is_backed = (parent.version, parent.digest) in targets

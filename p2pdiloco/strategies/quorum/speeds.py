@@ -2,6 +2,11 @@
 
 `SpeedCaps` caps the speeds that heartbeats claim, with which the rounds are planned. `Speeds`
 limits the tokens in unwitnessed work. Both serve only a robust run.
+
+A member's speed is its tokens in a merge, divided by the time since the merge before. The *maker*
+of unwitnessed work is the invite that has signed it, and other members' clocks are used to time it.
+The work may count about `SPEED_HEADROOM` times what its maker can have trained since the *base*,
+which is the last merge before it that needs no trial. Such merges are called *trusted*.
 """
 
 from collections import defaultdict
@@ -32,7 +37,7 @@ SPEED_HEADROOM = 2.0
 A learner that is alone has no rounds to wait for, and may have its machine to itself.
 """
 OWN_SHARE = 0.8
-"""A member keeps its own work to this share of the limit, as others may have seen other merges."""
+"""A member keeps its own work to this share of the limit, as others may compute a lower one."""
 CLOCK_SLACK_S = 10.0
 """Members' clocks may differ by this much.
 
@@ -41,9 +46,9 @@ A larger error delays the adoption of unwitnessed work.
 UNSEEN_AFTER_S = 600.0
 """For this long, a member without a witnessed speed is assumed to be as fast as the fastest.
 
-After that it may be `STEPS_RATIO_MAX` times as fast, since it could be the first with a GPU. A liar
-can choose to have no witnessed speed, so the limit of a member with a witnessed speed rises by
-the same factor.
+After that it may be `STEPS_RATIO_MAX` times as fast, since it could be the first with a GPU. The
+same allowance goes to a member whose speed is known, because a liar could get it anyway by never
+showing its speed.
 """
 FIRST_PERIOD_S = 10.0
 """Until two consecutive merges show a speed, the last merge is assumed to have taken this long."""
@@ -90,8 +95,12 @@ class SpeedCaps:
             """Returns the highest claim after capping, if it needs a cap."""
             top = max(claims, key=claims.__getitem__, default=None)
             second = max([own, *(claim for name, claim in claims.items() if name != top)])
-            if top is None or top == heard[top][0].peer or not 0 < second < claims[top]:
-                return {}  # A key that counts as a member by itself belongs to our own invite.
+            if top is None:
+                return {}
+            # Only the nodes of our own invite are listed by their peer id, and we believe those.
+            is_of_our_invite = top == heard[top][0].peer
+            if is_of_our_invite or not 0 < second < claims[top]:
+                return {}
             if top not in self.measured:
                 self.measured[top] = self._measure(top)
             believed = max(second, SPEED_SLACK * self.measured[top][unit])
@@ -208,7 +217,7 @@ class Speeds:
         """Returns the earliest time at which the unwitnessed work from `first` on can have begun.
 
         If its maker has led nearly all merges of that fragment, the time and the speeds are taken
-        from the other fragments.
+        from the other fragments. That updates the stored speeds as well.
         """
         if (first.fragment, maker) in self.made_at_s and self.tokens_per_s:
             return self.made_at_s[first.fragment, maker]
@@ -254,6 +263,7 @@ class Speeds:
             return None
         own = node.keyring.invite_of(node.me)
         records = chain.records
+        # Our unwitnessed merges at the end of the chain begin at `records[first]`.
         first = len(records)
         while first and records[first - 1].invite == own and not records[first - 1].witnesses:
             first -= 1
@@ -261,7 +271,7 @@ class Speeds:
         head = chain.head
         if not head:
             return None
-        began_s = self.began_s(node, records[first] if records[first:] else head, own)
+        began_s = self.began_s(node, records[first] if first < len(records) else head, own)
         base = self._base_of(head, own)
         if not all(each.tokens_witnessed for each in node.heads):
             # Another member may have led a first merge that we have not heard of.
@@ -281,6 +291,7 @@ class Speeds:
 
         One merge's tokens are added, for the steps that were already under way.
         """
+        # While no speed is known, a guess under no invite's name stands for the fastest member.
         known = self.tokens_per_s or {"": base.tokens / FIRST_PERIOD_S}
         time_s = duration_s + CLOCK_SLACK_S
         unseen_s = (STEPS_RATIO_MAX - 1) * max(0.0, duration_s - UNSEEN_AFTER_S)

@@ -44,7 +44,7 @@ CLAIM_RATIO_MAX = 4.0
 ORDER_NOISE = 0.1
 """Uplinks that differ by less than this share change places at random, to share the load."""
 OBSERVER_RANK = 0.75
-"""An observer is ranked by this share of its uplink, as learners need the merge sooner."""
+"""A node without a learner is ranked by this share of its uplink, as learners come first."""
 VERSIONS_BEHIND_MAX = 2
 """A member whose last heartbeat is more versions behind than this could not pass the merge on."""
 
@@ -185,6 +185,7 @@ def spreader_for(node: QuorumState, uplink: float) -> PeerId | None:
         and node.failed_spreaders.over(node.keyring.member_of(member.peer), node.now)
     ]
     num_copies = len(alive) - 1
+    # The tuples sort the owner's node highest in a robust run, and then the fastest uplink.
     able = [
         (node.config.is_robust and node.keyring.invite_of(peer) == node.config.owner, mb_s, peer)
         for mb_s, peer in [(node.uplink_mb_s, node.me), *offers]

@@ -3,6 +3,9 @@
 No round is lengthened for a straggler. A slow learner (`is_slow`) offers its last snapshot instead.
 Any learner keeps a share of the steps that it took while a merge was in flight. Fixed rounds have
 no plan, and so count no learner as slow.
+
+The *pace* is the step time of the fast learners, by which the plan sizes its rounds. To *install* a
+merge is to give it to the learner.
 """
 
 from p2pdiloco.planning import scaling
@@ -103,6 +106,10 @@ class StragglerPolicy:
         return self._usual_share(head) * scaling.age_factor(periods)
 
     def _has_few_steps(self, register: FragmentProgress) -> bool:
+        """Returns whether the unmerged steps are few enough to be kept after missing a round.
+
+        A member that joins only one round in `stride` may also keep the periods that it skips.
+        """
         node = self.node
         periods = SLOW_PERIODS_KEPT if node.config.fills_links else 1
         periods += node.plan.stride - 1 if node.plan else 0

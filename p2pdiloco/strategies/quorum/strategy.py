@@ -283,11 +283,11 @@ class QuorumStrategy(Strategy):
         synchronizers of rounds that may be waiting for us.
         """
         state = self.state
-        is_sparing = state.membership.tells_all(state.now)
-        held = [r for r in state.registers if r.chain and (self._is_awaited(r) or not is_sparing)]
-        elected = {self.next_term(r).synchronizer for r in held}
+        is_small = state.membership.tells_all(state.now)
+        reported = [r for r in state.registers if r.chain and (self._is_awaited(r) or not is_small)]
+        elected = {self.next_term(r).synchronizer for r in reported}
         others = sorted(peer for peer in elected if peer and peer != state.me)
-        deputies = [] if is_sparing else self._deputies()
+        deputies = [] if is_small else self._deputies()
         return [*(peer for peer in others if self._should_report()), *deputies]
 
     def leave(self) -> Sequence[PeerId]:
@@ -371,7 +371,10 @@ class QuorumStrategy(Strategy):
             learner.hand_over(self.state, register)
 
     def _update_requests_for_time(self) -> None:
-        """Updates our requests for time. Within the window, the synchronizer is told at once."""
+        """Updates for which fragments this busy machine asks to have the round put off.
+
+        If a request changes once its round is due, the synchronizer is told at once.
+        """
         state = self.state
         if not state.config.times.slack_steps:
             return
@@ -428,10 +431,10 @@ class QuorumStrategy(Strategy):
 
 
 def _keeps_terms(event: events.Event) -> bool:
-    """Returns whether the terms need no update after this event.
+    """Returns whether this event leaves unchanged which fragments we are elected to merge.
 
-    A heartbeat updates them itself. A peer that has fallen silent or come back is noticed at our
-    own next heartbeat.
+    The handler of a peer's heartbeat updates that by itself. A peer that has fallen silent or come
+    back is noticed at our own next heartbeat.
     """
     if isinstance(event, events.MessageArrived):
         return isinstance(event.message, Heartbeat)

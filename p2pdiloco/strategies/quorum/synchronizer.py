@@ -3,7 +3,8 @@
 When a fragment is due, its elected synchronizer invites the members, gathers their reports,
 downloads their contributions, has the shell merge them, and signs the merge record (`round.py`).
 Every node also watches the other synchronizers, and moves on to the next attempt of the election if
-one leaves a due fragment unmerged.
+one leaves a due fragment unmerged. It does that by raising the fragment's *fence*, the highest
+(term, attempt) that it has seen, below which it joins no round.
 
 A large swarm merges in two stages. The synchronizer then invites only aggregators, each of which
 uses this class to run a round within its group. Such a round has an `upstream`, which is the
@@ -50,7 +51,8 @@ from p2pdiloco.strategies.quorum.timing import (
 )
 
 TIMEOUT_SAMPLE_MAX = 16
-"""The number of members whose steps start the timeout. A rough median will do, as that is long."""
+"""The number of members by whose steps we judge that a fragment is due, which starts its
+synchronizer's timeout. The timeout is long, so a rough median will do."""
 REPEAT_S = 2.0
 """A member that has not answered for this long is invited again at each of its heartbeats."""
 REOPEN_S = 1.0
@@ -80,6 +82,7 @@ class Synchronizer:
         self.explanation = "not the synchronizer"
         self._awake_at_s = node.now
         self._giving_way_since = float("-inf")
+        """When we began to let another synchronizer's round go first; see `_gives_way`."""
 
     # ---------------------------------------------------------------- when to open
 
@@ -207,8 +210,8 @@ class Synchronizer:
     def _gives_way(self, register: QuorumRegister, others: Heard) -> bool:
         """Returns whether to let an older fragment of another synchronizer go first.
 
-        We wait for at most one interval between launches. Rounds that open together would share the
-        links, and would then stay together. Fixed rounds keep to their H instead.
+        Rounds that open together would share the links, and so be due together again. We wait for
+        at most the least time between two openings. A run with fixed rounds never gives way.
         """
         node = self.node
         if not node.config.adaptive or node.is_ending or node.learner.at_loop_end:
@@ -483,8 +486,9 @@ class Synchronizer:
         )
 
     def _members_needed(self, register: QuorumRegister, round_: Round) -> int:
-        """Returns the quorum of a two-stage round, which for one period is half of the invited.
+        """Returns the quorum of a two-stage round.
 
+        Until the fragment has been due for a whole period, that is half of the invited members.
         Another node may be leading the same round with most of the members. A quick merge of our
         few members would overwrite their work.
         """

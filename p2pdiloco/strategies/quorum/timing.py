@@ -197,10 +197,12 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
         register.first_try = register.version, node.now
     patience_s = gather_timeout_s(node) + 2 * min(heartbeat.step_s for heartbeat in others)
     if register.version and all(h.ready and not h.step_s for h in others):
-        patience_s /= 2  # Their learners may hang, and they would otherwise skip us first.
+        # Their learners may hang. We must merge before they skip us as synchronizer for being late.
+        patience_s /= 2
     if any(heartbeat.is_checking or heartbeat.is_scoring for heartbeat in others):
         patience_s = WITNESS_WAIT_MAX_S
-    return node.now < register.first_try[1] + min(patience_s, WITNESS_WAIT_MAX_S)
+    _, waiting_since = register.first_try
+    return node.now < waiting_since + min(patience_s, WITNESS_WAIT_MAX_S)
 
 
 def _patience(round_: Round) -> int:
@@ -208,7 +210,10 @@ def _patience(round_: Round) -> int:
 
 
 def _joining(node: QuorumState) -> list[Heartbeat]:
-    """Returns the members that are not ready yet, and would have to check an unwitnessed merge."""
+    """Returns the members that are not ready yet, and would have to check an unwitnessed merge.
+
+    It returns none if our model already has such a merge, since they must check that anyway.
+    """
     if any(r.chain and r.chain.head and not r.chain.head.witnesses for r in node.registers):
         return []
     own = node.keyring.invite_of(node.me)

@@ -87,12 +87,12 @@ def _fair_share(node: QuorumState, tokens: float) -> float:
     records = [record for chain in chains for record in chain.records[-RECORDS_READ:]]
     fraction = _fraction_in(records, node)
     most = tokens
-    if not fraction:
-        is_late = records or any(register.newest_seen > 0 for register in node.registers)
+    if not fraction:  # None of our work is in those merges, so we assume an even split.
+        joins_late = records or any(register.newest_seen > 0 for register in node.registers)
         fraction = 1 / node.num_learners
-        most = tokens * (NEWCOMERS_SHARE if is_late else 1.0)
+        most = tokens * (NEWCOMERS_SHARE if joins_late else 1.0)
         others = [h for _, h in node.membership.ready(node.now) if h.step_s]
-        if is_late and others and all(heartbeat.is_resting for heartbeat in others):
+        if joins_late and others and all(heartbeat.is_resting for heartbeat in others):
             most = 1.0  # They have trained all that is left, but one step makes us a witness.
     lacking = ((r, tokens - node.tokens_in(r)) for r in node.registers)
     shares = (
@@ -104,7 +104,10 @@ def _fair_share(node: QuorumState, tokens: float) -> float:
 
 
 def _fraction_in(records: list[Record], node: QuorumState) -> float:
-    """Returns our fraction of these merges, less an even one for each learner that they lack."""
+    """Returns our fraction of the tokens in these merges, or 0 if we are in none.
+
+    It is scaled down to make room for each stepping learner that is not in them yet.
+    """
     own = sum(record.tokens_of(node.me) for record in records)
     if not own:
         return 0.0
@@ -144,6 +147,7 @@ def _room(node: QuorumState, register: QuorumRegister) -> float:
     share = max(1 / len(parts), head.counted_tokens_of(node.me) / head.tokens) if head else 1.0
     steps = share * steps_limit(head, parts, config)
     most = min(steps, member_steps_limit(parts, config, False)) * config.step_tokens_max
+    # Tokens that are offered to a round will probably be merged there, which makes room for more.
     at_risk = min(most, SHARE_AT_RISK * (node.end_tokens or 0))
     offered = min(at_risk, register.offer.tokens) if register.offer else 0
     return most + offered - node.ledger.pending[register.index]
@@ -152,6 +156,7 @@ def _room(node: QuorumState, register: QuorumRegister) -> float:
 def _may_wait(node: QuorumState, register: QuorumRegister) -> bool:
     """Returns whether the run and the learner allow a merge of this fragment to be deferred."""
     config = node.config
+    # Only an attached script has a `batches_tag`, and a script cannot be told to rest.
     can_rest = config.has_held_out and not (config.rolls_out or node.learner.batches_tag)
     is_bounded = config.is_robust and node.end_tokens is not None and not node.is_ending
     return can_rest and is_bounded and register.local_steps > 0

@@ -43,6 +43,7 @@ def plan_catch_up(
         return None
     vouched = [s for s in snapshots if _vouched(s, records, genesis_digest)]
     if chain and not is_corrupt and chain.common_version(records) == chain.version:
+        # We are on the donor's lineage, and only behind.
         vouched = [s for s in vouched if s.version > chain.version]
         newer = tuple(r for r in records if r.version > chain.version)
         if newer[0].tokens_total != chain.tokens_total + newer[0].tokens:
@@ -50,6 +51,7 @@ def plan_catch_up(
         if replay or not vouched:
             return None, newer
     elif chain and replay and not is_corrupt:
+        # We are on a fork, and prefer a snapshot on our own disk from before it.
         vouched = [s for s in held if _vouched(s, records, genesis_digest)] or vouched
     if not vouched:
         raise PeerError(

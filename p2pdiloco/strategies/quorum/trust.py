@@ -2,6 +2,10 @@
 
 `OpenTrust` is the papers' algorithm, which believes every member. `RobustTrust` extends it, and is
 the default. `trust_of` chooses one for the life of a node.
+
+A *bystander* signs a round as a witness without contributing to it. An unwitnessed record carries a
+*voucher*, the signatures on the last witnessed merge. Tokens beyond a limit are *discounted*: they
+are merged, but do not advance the run.
 """
 
 from collections.abc import Sequence
@@ -135,7 +139,8 @@ class RobustTrust(OpenTrust):
         record = self._bounded(record, chain, round_, merged)
         invites = {node.keyring.invite_of(part.peer) for part in record.contributors}
         if len(invites) == 1:
-            record = self._of_one_member(record, chain, round_, *invites)
+            [invite] = invites
+            record = self._of_one_member(record, chain, round_, invite)
         epoch = rollback.epoch(node)
         record = replace(
             record,
@@ -146,6 +151,8 @@ class RobustTrust(OpenTrust):
             tokens_attested=witnesses.tokens_attested_after(chain.head, epoch),
             made_at_ms=max(0, round(1000 * (node.now + node.clock_offset_s))),
         )
+        # We may have seen a witnessed merge of the same parent that could not be fetched. Its
+        # voucher gives our record as much weight, so that the lost merge does not outweigh ours.
         missed = witnesses.voucher_after(node.registers[record.fragment].successor, epoch)
         if witnesses.is_of_sibling(missed, record):
             return replace(record, voucher=missed)

@@ -2,6 +2,10 @@
 
 The module also checks that the work's tokens are possible at its maker's speed. Nothing here needs
 the model; `model_check.py` evaluates that.
+
+The work's *maker* is the invite that has signed its head. A record is *trusted* if it needs no
+trial, usually because it is witnessed, and *checked* if this node holds it outside a trial.
+`find` is the entry point. `Rivals` settles the case in which two members have both trained alone.
 """
 
 from collections.abc import Sequence
@@ -13,7 +17,7 @@ from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.names import name_and_id
-from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco.protocol.signed.lineage import Record, Weight
 from p2pdiloco.protocol.signed.orders import targets_of
 from p2pdiloco.protocol.state import BAN_MAX_S, CoreState
 from p2pdiloco.protocol.trust.merge_limits import subject_of
@@ -94,12 +98,12 @@ class Rivals:
         if self.on_trial and register.revert:
             is_from_rival = offer.peer == self.on_trial
             work = find(node, register, offer.records) if is_from_rival else None
-            is_level = head.weight[:2] == head_of(register.chain).weight[:2]
+            is_level = _is_equally_witnessed(head.weight, head_of(register.chain).weight)
             return "" if work and is_level else "another member's unwitnessed work is on trial"
         given_up = (node.trial.heads if self.on_trial else self._given_up).get(offer.fragment)
         if given_up is None or offer.peer in (node.me, node.end.sealed_by):
             return ""
-        if is_our_work(node, head) and head.weight[:2] == given_up.weight[:2]:
+        if is_our_work(node, head) and _is_equally_witnessed(head.weight, given_up.weight):
             return "it holds unwitnessed work that this node has given up"
         return ""
 
@@ -119,6 +123,8 @@ def find(
     while first and not _precedes_unwitnessed_work(node, lineage[first - 1], lineage):
         first -= 1
     new = next(r for r in lineage[first:] if not _is_checked(node, r))
+    # If the records do not reach back to the work's start, we measure from our own checked ones,
+    # and assume that any known member may have made a part of the work.
     is_linked = first > 0 or lineage[0].version == 1 or _is_checked(node, lineage[0])
     ours = register.chain.records if register.chain else []
     trusted = lineage[:first] if is_linked else [r for r in ours if _is_checked(node, r)]
@@ -129,7 +135,8 @@ def find(
     duration_s = max(0.0, now_s - began_s)
     makers = {r.invite for r in lineage[first:]} if is_linked else set(speeds.tokens_per_s)
     is_lapsed = _has_lapsed_witness(node, head)
-    # The makers of these last records are proven; see `witnesses.check_proof`.
+    # A merge by the owner's node vouches for the tokens before it. We look back only to the last
+    # witnessed merge, as no earlier credential is verified; see `witnesses.check_proof`.
     unwitnessed = takewhile(lambda r: not r.witnesses, reversed(lineage[first:]))
     vouched = next((r for r in unwitnessed if is_unbounded(r.credentials[0])), None)
     if vouched:
@@ -182,7 +189,8 @@ def is_rival(node: QuorumState, register: QuorumRegister, head: Head) -> bool:
     if not (chain and chain.head and is_our_work(node, chain.head)):
         return False
     is_fork = chain.digest_at(head.version) != head.digest
-    return is_fork and chain.weight[:2] == head.weight[:2] and head.weight < chain.weight
+    ours = chain.weight
+    return is_fork and _is_equally_witnessed(ours, head.weight) and head.weight < ours
 
 
 def is_our_work(node: QuorumState, record: Record) -> bool:
@@ -235,6 +243,11 @@ def review_unchecked(node: CoreState) -> None:
     for invite, work in list(kept.items()):
         if work.epoch != rollback.epoch(node) and num_merges(node) <= work.num_merges_before:
             del kept[invite]
+
+
+def _is_equally_witnessed(one: Weight, other: Weight) -> bool:
+    """Returns whether two lineages follow the same rollback, and have as many witnessed tokens."""
+    return (one.epoch, one.tokens_witnessed) == (other.epoch, other.tokens_witnessed)
 
 
 def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:
