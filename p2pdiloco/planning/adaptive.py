@@ -13,8 +13,10 @@ rounds open and close, and each payload states its own density.
 Rounds are sized to fill the uplinks; see `link_budget.py`. Until a member has measured its uplink,
 the plan assumes `UPLINK_ASSUMED`.
 
-`spec/optimizers.py` shows how `inner.batch_divisor` divides a batch into several steps. A merge
-reaches the members through a spreader or down a streaming tree (`broadcast.py`).
+The spec's batch may be *divided* into several inner steps (`inner.batch_divisor`), so that an
+update can use a part of it. A merge reaches the members through a *spreader*, which is one peer
+with a fast uplink, or is *streamed* down a tree (`broadcast.py`). Its *sync time* runs from the
+opening of its round until we hold it.
 
 An owner who is alone sends nothing, and merges at the highest density.
 """
@@ -60,8 +62,8 @@ the higher density gains.
 DIVIDED_MIN_S = 2.0
 """A divided batch shortens the period as long as `DENSITY_FILLED` fits, but only to this time.
 
-Each round also costs processor time and disk writes. A run that would get fewer than `MERGES_MIN`
-that way has shorter periods.
+Each round also costs processor time and disk writes. The period may be shorter still if the run
+would otherwise get fewer than `MERGES_MIN` merges.
 """
 PACE_SHARE = 1 / 2
 """The fastest learners that together have this share of the throughput set the pace."""
@@ -265,6 +267,7 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
         return plan
     reason = "lengthened, because one member trains alone"
     lone = _plan(least, payloads, measured, scale, (lone_s, reason))
+    # Only the rounds become rarer. The batch and the rates stay those of the usual period.
     return replace(
         lone,
         batch_factor=plan.batch_factor,
@@ -291,10 +294,11 @@ def _plan(
         has_spreader=scale.has_spreader,
         is_streamed=bool(measured.serving_uplinks),
     )
-    # Dense payloads cannot be thinned to fit more rounds, so their period counts whole batches.
     uplink = _planned_uplink(measured)
+    # Dense payloads cannot be thinned to fit more rounds, so their period counts whole batches.
     room_s = budget.period_s(DENSITY_FILLED, uplink) if payloads.density else math.inf
     fewest_s = _shortest_period_s(least.inner_steps * pace_s, scale, room_s)
+    # Each lower bound on the period is a pair of seconds and reason, and the longest one wins.
     least_s, least_reason = max((fewest_s, "the fewest steps that the run allows"), affordable)
     period_s, period_reason = max(
         (least_s, least_reason),
@@ -377,17 +381,18 @@ def scaled[Plan: RoundPlan](plan: Plan, scale: Scale) -> Plan:
     def batch_factor(step_s: float) -> int:
         return scaling.batch_factor(plan.period_s * _speed(step_s), scale.run_s * _speed(step_s))
 
-    own = max(scale.own_least_steps, batch_factor(scale.own_step_s) if scale.own_step_s else 1)
-    batches = own / scale.batch_steps
+    own_factor = batch_factor(scale.own_step_s) if scale.own_step_s else 1
+    steps_per_update = max(scale.own_least_steps, own_factor)
+    batches = steps_per_update / scale.batch_steps
     run_steps = scale.run_s / plan.pace_s
     if not scale.rates_follow_length:
         batches = scaling.rated_batches(batches, run_steps)
-        # An endless run gets no higher rates for being short.
+        # Treating the run as endless keeps `rate_factor` from raising the rates of a short one.
         run_steps = math.inf
     members = scale.effective_members if scale.rates_follow_members else 1.0
     return replace(
         plan,
-        batch_factor=own,
+        batch_factor=steps_per_update,
         rate_factor=scaling.rate_factor(batches, members, run_steps),
         effective_members=scale.effective_members,
         run_s=scale.run_s,
@@ -483,6 +488,7 @@ def _density(
     room_s = min(period_s, max(least_s, PERIOD_LONG_S))
     planned = _planned_uplink(measured)
     if not budget.has_spreader:
+        # Payloads denser than `DENSITY_FILLED` must fit into `spare_s`; see that constant.
         spare_s = least_s
         if budget.is_streamed:
             spare_s *= SPARE_SHARE * _median_uplink(measured) / planned

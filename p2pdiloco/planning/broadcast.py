@@ -22,6 +22,8 @@ _ROUNDING = 1e-9
 def highest_rate(uplinks: Sequence[float]) -> float:
     """Returns the highest rate at which the uplinks can feed one copy to each receiver."""
     num_copies = max(1, len(uplinks) - 1)
+    # A node can feed one child at its whole uplink, two at half of it, and so on. The best
+    # `num_copies` of these offers are taken, and the slowest of those sets the rate.
     offers = [uplink / copies for uplink in uplinks for copies in range(1, num_copies + 1)]
     offers.sort(reverse=True)
     return min(uplinks[0], offers[num_copies - 1])

@@ -23,7 +23,7 @@ from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.planning.link_budget import PERIOD_LONG_S, merge_density
 
 COSTLIEST_DENSITY = 1 / 8
-"""Denser payloads count as this dense, because the densest have a cheaper form, the grid."""
+"""Denser payloads count as this dense, because the densest ones have a cheaper encoding."""
 AUDITS_PER_MERGE = 1 / 8
 """The expected number of audits of a merge by all members.
 

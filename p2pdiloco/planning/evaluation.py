@@ -6,7 +6,9 @@ chosen once, so that a run has time for about twenty points. An RL run's sample 
 may take more time instead.
 
 Evaluations measure the base model before training, the points of the merged model's loss curve, and
-the final model. They also check unwitnessed work before the node accepts it.
+the final model. They also check unwitnessed work before the node accepts it. The *result* compares
+the base and the final model on a larger sample. An idle learner *prepares* it, by evaluating the
+base on that sample ahead of time.
 
 A sample is always the first of the held-out examples. Checks and members use the task's standard
 sample, which costs a few steps and is the same on every node. Any other sample is given as a
@@ -33,10 +35,10 @@ TIME_SHARE = 0.04
 """The share of a learner's time that evaluations may take, so each is followed by 24 times its
 duration of training."""
 REWARD_PERIOD_S = 2400.0
-"""A held-out reward cannot be measured on fewer tasks, so it gets the time for a point this often.
+"""An RL run's sample cannot shrink, so its curve gets the time for one point this often.
 That makes twelve in a night."""
 REWARD_SHARE_MAX = 0.4
-"""The most time that it may take for that, which suffices for 4 B on a card of 8 GB."""
+"""The largest share of the time for those points. It suffices for a 4B model on an 8 GB card."""
 FORWARD_SHARE = 0.5
 """The cost of evaluating a token, relative to training on it. Without an adapter it is a third."""
 CHILD_START_S = 10.0
@@ -213,7 +215,7 @@ class Facts:
     sample_share: float | None = STANDARD_SAMPLE
     """The curve's sample, or None unless the run is known to have time for a curve."""
     lacks_base: bool = False
-    """Whether the base has yet to be tried. If that fails, it goes with the next model."""
+    """Whether the base awaits its first evaluation. A failed one is retried with the next model."""
     last_point_at: float = 0.0
     progress: float = 0.0
     """The share of the run that has been merged since the last point."""

@@ -3,6 +3,9 @@
 That depends on how often the swarm exchanges each value, so a run needs enough merges, and enough
 uplink per parameter. Both limits are rough, and lie below the shortest run of `benchmarks.worth`.
 A run with an adapter gets a forecast of its speed-up instead, which is fitted to that benchmark.
+The speed-up rises with the *turnovers*, which are how often each value is merged in the whole run,
+from `WORTH_MIN` towards the most that the members could reach on unlimited links. The *gain* is
+the speed-up less 1. `GainWarning` turns a series of estimates into a steady warning.
 """
 
 import math
@@ -49,7 +52,7 @@ member's work is older when it is merged, and so adds less than its tokens sugge
 GAIN_MIN = 0.1
 """The smallest gain that counts; a smaller forecast is within its error."""
 OPEN_PERIOD_MAX_S = 3600.0
-"""A run without an end can make up for slow links, unless `MERGES_MIN` merges take about a day."""
+"""A run without an end is poor beyond this period, at which `MERGES_MIN` merges take a day."""
 STEADY_S = 30.0
 """A verdict must hold for this long, which outlasts the first measurements of a new member."""
 WARNED_RUN_MIN_S = 600.0
@@ -100,10 +103,10 @@ class GainEstimate:
     @property
     def _gain_max(self) -> float:
         """The gain over the fastest member on unlimited links, where 0 is no gain."""
-        members = 1 / self.fastest_share
+        summed_speed = 1 / self.fastest_share  # as a multiple of the fastest member's
         crowding = math.pow(max(1.0, self.effective_members / FEW_MEMBERS), CROWDING_EXPONENT)
-        unevenness = math.pow(max(1.0, self.effective_members / members), EVENNESS_EXPONENT)
-        return math.pow(members, self._fit.members_exponent) / (crowding * unevenness) - 1
+        unevenness = math.pow(max(1.0, self.effective_members / summed_speed), EVENNESS_EXPONENT)
+        return math.pow(summed_speed, self._fit.members_exponent) / (crowding * unevenness) - 1
 
     @property
     def bits_per_parameter(self) -> float | None:

@@ -36,7 +36,7 @@ MESSAGE_SHARE = 0.15
 """The share of an uplink that those messages may take."""
 
 WAIT_PER_SHARE = 0.25
-"""A member's extra time, in periods, is this multiple of its share of the work.
+"""A slow upload gets this share of a period extra, times its member's share of the work.
 
 A merge that is a whole period late loses about a quarter of its value, so the wait costs far less
 than the member's work adds.
@@ -87,6 +87,7 @@ class LinkBudget:
         # copies follow one another, and the number of holders doubles with each.
         passed_on = 1 / self.num_members if self.has_spreader else 1.0
         in_turn = 1.0 if self.has_spreader or self.is_streamed else math.log2(self.num_members + 1)
+        # Two limits apply: on the mean load of an uplink, and on the time that one round takes.
         mean = ours + passed_on * merge + ROUND_BYTES * self.num_fragments
         in_flight = self.largest_share * (ours + in_turn * merge)
         return max(mean / LINK_SHARE, in_flight / FLIGHT_SHARE) / uplink

@@ -57,6 +57,7 @@ def plan_waits(
     size = payloads.dense_bytes or payloads.num_values
     density = None
     reason = "the codec is dense"
+    # `LinkBudget` returns a period of which the uploads take `FLIGHT_SHARE`. We need their time.
     wait_s = FLIGHT_SHARE * budget.period_for(size, size, uplink) if num_members > 1 else 0.0
     allowed_s = max(WAIT_MIN_S, WAIT_SHARE * work_s)
     if payloads.density and wait_s <= allowed_s:

@@ -123,6 +123,7 @@ def effective_members(parts: Iterable[Counters], groups: Sequence[Group] = ()) -
     With one of `groups` for each part, a part is itself a mean of n learners, and has 1/n of the
     variance. Otherwise each part counts as one learner.
     """
+    # These are the parts' weights in the merge: the tokens, times the tokens per step.
     weights = [part.tokens * part.tokens / part.steps for part in parts]
     sizes = _effective_sizes(groups) if len(groups) == len(weights) else [1.0] * len(weights)
     total = math.fsum(weights)
@@ -176,13 +177,15 @@ def batch_factor(period_steps: float, run_steps: float) -> int:
     The learner takes `period_steps` steps in a period, and `run_steps` steps in the whole run.
     """
     most = min(period_steps / STEPS_PER_PERIOD, run_steps / STEPS_PER_RUN, BATCH_FACTOR_MAX)
+    # This rounds down to a power of two, and to at least 1.
     return 1 << max(0, int(most).bit_length() - 1)
 
 
 def rated_batches(batches: float, run_steps: float) -> float:
     """Returns the multiple of the spec's batch by which the learning rates are scaled.
 
-    A smaller batch is noisier and needs lower rates, but a short run gains more from long steps.
+    `batches` is the real multiple. A smaller batch is noisier and needs lower rates, but a short
+    run gains more from long steps. There, a multiple below 1 is therefore raised towards 1.
     """
     shortness = STEPS_PER_RUN / max(1.0, run_steps)
     return max(batches, min(1.0, batches * shortness))
