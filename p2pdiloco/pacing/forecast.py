@@ -10,6 +10,9 @@ fitted to this machine's own history.
 The value of waiting is found by least-squares optimal stopping (Longstaff and Schwartz, 2001).
 Going backwards from the end of the window, a sync begins wherever its predicted cost is at most the
 predicted cost of waiting longer.
+
+`LoadForecast` does both. `SyncLength` and `SyncProfile` tell it how long a sync usually takes, and
+which of its seconds disturb the most.
 """
 
 from bisect import bisect_right
@@ -204,6 +207,8 @@ class LoadForecast:
         weights = self._sync.weights()
         arrived = [extra_late[s.level] * s.rate for s in self._seconds]
         costs = []
+        # A sync that starts after `second` delays the answers in progress, and the requests that
+        # arrive from the next second, `first`, on. The newest seconds lack that future.
         for first, second in zip(
             range(1, len(arrived) - len(weights) + 1), self._seconds, strict=False
         ):

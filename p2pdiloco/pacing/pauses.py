@@ -1,4 +1,9 @@
-"""Decides whether the arithmetic of merges may pause now, to leave its core to an answer."""
+"""Decides whether the arithmetic of merges may pause now, to leave its core to an answer.
+
+On a machine that also serves the model, merges and generation compete for the processor. The thread
+that merges works through a queue of *jobs*, and pauses while an answer is being generated, for as
+long as the rounds can afford.
+"""
 
 from collections import deque
 from dataclasses import dataclass
@@ -8,7 +13,8 @@ PAUSES_MAX_S = 8.0
 QUEUED_MAX_S = 3.0
 """Pauses end while a job has been queued for this long.
 
-It may copy a snapshot, behind which the learner's reports wait. After 5 s, that looks like a stall.
+The job may be the copying of a snapshot, which holds up the learner's reports of its steps. After
+5 s without those, the learner would count as stalled.
 """
 JOBS_KEPT = 64
 """The jobs whose durations are remembered, which are those of about eight merges."""
@@ -27,7 +33,7 @@ class PauseAllowance:
 
 
 class PauseLog:
-    """Holds the recent pauses and jobs of the thread that merges against an allowance."""
+    """Records the merging thread's recent pauses and jobs, and checks them against an allowance."""
 
     def __init__(self) -> None:
         self.total_s = 0.0

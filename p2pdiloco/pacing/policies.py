@@ -237,7 +237,7 @@ class CostHistory:
         cheap, expensive, burst_s = self.known()
         if not burst_s:
             return cheap
-        # This is the chance that the spell outlasts the wait, if its length is exponential.
+        # This is the chance that the burst outlasts the wait, if its length is exponential.
         lasts = exp(-left_s / burst_s)
         return (1 - lasts) * cheap + lasts * expensive
 
