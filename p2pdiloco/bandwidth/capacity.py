@@ -6,6 +6,9 @@ confirms that. Otherwise it replaces it.
 
 `CapacityMeter` holds the estimate. It begins a measurement when its schedule has one due, and its
 budget has the bytes for it. The caller owns the clock. Rates are in bytes per second.
+
+*Bodies* are the node's large uploads, such as contributions. *Messages* are its small ones, such as
+heartbeats, whose delay shows that the link has become slower.
 """
 
 import random
@@ -61,7 +64,11 @@ class _Schedule:
         return waited_s >= self._pause_s or (is_alarm and waited_s >= self._alarm_pause_s)
 
     def began(self, now: float) -> None:
-        """Notes a measurement's start. An early one counts as a false alarm until it has news."""
+        """Notes a measurement's start.
+
+        One that an alarm has brought forward lengthens the alarms' pause, as if the alarm were
+        false. `changed` undoes that if it was right.
+        """
         self._started_at = min(self._started_at, now)
         if now < self.probed_at + self._pause_s:
             self._alarm_pause_s = max(PAUSE_S, PAUSE_GROWTH * self._alarm_pause_s)
@@ -88,7 +95,11 @@ class _Schedule:
 
 @dataclass(slots=True)
 class _Budget:
-    """Limits the probes' bytes. It counts them as the time in which they are earned."""
+    """Limits the probes' bytes, like a token bucket that may go into debt.
+
+    The node earns bytes at a steady rate. The debt is kept as the time when it will be paid off,
+    which may lie at most `CREDIT_S` ahead when a measurement begins.
+    """
 
     _paid_at: float = -inf
     """When all probes so far will have been earned."""

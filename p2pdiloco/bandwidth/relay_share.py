@@ -132,7 +132,7 @@ def tightest_share(
         is_measured = 0 < load.uplink < CAPACITY_MAX  # The probes cannot tell any faster rate.
         if fraction and has_both_ends and is_measured:
             needs_own_part = not load.is_dedicated and relay not in observers
-            num_parts = len(users) + needs_own_part
+            num_parts = len(users) + int(needs_own_part)
             rate = max(least, load.uplink / num_parts / fraction)
             shares.append(Share(rate, relay, load.uplink, num_parts))
     return min((share for share in shares if share.rate < (measured or CAPACITY_MAX)), default=None)

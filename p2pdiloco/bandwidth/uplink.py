@@ -31,7 +31,7 @@ DELAY_S = 0.15
 It is above a busy machine's jitter, and far below the 3 s after which a member times out.
 """
 PACED_DELAY_S = 0.04
-"""Replaces `DELAY_S` where our turns alone would keep the queue shorter than this."""
+"""Replaces `DELAY_S` on a measured link, where bodies should queue for only `QUEUE_S`."""
 PACED_HEADROOM = 0.9
 """A delay between those two limits lowers the rate only to this share, since it may be jitter."""
 HEADROOM = 0.75
@@ -62,7 +62,7 @@ TRIPS_KEPT_S = 5.0
 BEST_KEPT_S = 300.0
 """The best round trip to a peer is forgotten after this long, because routes change."""
 BEST_MAX_S = 0.5
-"""A longer round trip is no baseline, unless pings take as long.
+"""A longer round trip is not taken as a peer's best, unless pings to it take as long.
 
 It means that the link was full.
 """
@@ -92,14 +92,14 @@ QUEUE_S = 0.025
 """A round's write leaves when the queue ahead of it is this short.
 
 A timer may then be this late without idling the link. Including the write itself, the queue stays
-below the 50 ms by which a ping may rise.
+below 50 ms, which is the most that we want to add to the pings of others on this link.
 """
 BULK_WAIT_TURNS = 10
 """A bulk write waits for at most this many turns, so bulk bodies keep a tenth of the link."""
 PROBE_WAIT_MAX_S = 1.5
 """A write waits at most this long for a probe, or its receiver would ask another donor."""
 SLOW_LINK = 100e3
-"""Below 0.8 Mbit/s one packet is more than a turn, and a few take as long as a ping may rise."""
+"""A link is slow below 0.8 Mbit/s. One packet then outlasts a turn, and a few take 50 ms."""
 SLOW_QUEUE_BYTES = 32 * 1024
 SLOW_QUEUE_MAX_S = 2.0
 """On a slow link, the bodies of rounds may queue up to the lesser of these two limits."""
@@ -360,7 +360,7 @@ class Uplink:
         """Takes the recent throughput as what the link carries, and sets the rate below that."""
         carried = min(self.sent_per_s(now), self.rate or inf)
         if self.capacity and self.delay_s(now) <= DANGEROUS_S:
-            # The average of bursts is less than what the link carries.
+            # Bodies leave in bursts, so their mean throughput understates what the link carries.
             at_least = min(self.capacity, max(self.rate or inf, LIGHT_SHARE * self.capacity))
             carried = max(carried, at_least)
         self.carried = carried

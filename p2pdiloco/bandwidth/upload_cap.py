@@ -4,6 +4,10 @@ One token bucket counts bytes as they are on the wire. Senders wait for it in fo
 which are served by start-time fair queueing (Goyal et al., 1996). The cost of each write is an
 estimate. If the operating system counts what has really left, the bucket also pays for the
 difference, such as retransmissions and what p2pd sends by itself.
+
+A sender may pass whenever the bucket is not in debt, and pays afterwards, which may put it into
+debt. A debt of less than one byte is ignored. While there is a debt, messages such as heartbeats
+draw on a second, smaller bucket, so that a large *body*, such as a merge, never silences the node.
 """
 
 from collections.abc import Hashable
@@ -41,6 +45,7 @@ WRITE_BYTES = 150
 ACKNOWLEDGEMENTS = 0.05
 """At worst each segment that arrives is acknowledged by a packet of 66 bytes."""
 READ_BYTES = 90
+"""The fixed part of what acknowledging one read costs."""
 
 
 class TrafficClass(Enum):
