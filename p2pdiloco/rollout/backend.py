@@ -2,6 +2,12 @@
 
 It is implemented by the built-in `engine.Engine`, by `fallback.FallbackEngine`, and by the daemon's
 client of vLLM.
+
+An engine generates for many requests at once, each in a *row* of its batch. The *policy* is the
+model's current weights. A *draft* is a guess at a request's next tokens, which speculative decoding
+verifies in one pass.
+
+When memory runs out, `with_room` has the engine halve its `Allowance`, and tries again.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -111,7 +117,7 @@ class Backend(Protocol):
         """Offers another node's finished answer to the drafter."""
 
     def calibrate(self) -> None:
-        """Measures the pace. The backend must be idle."""
+        """Measures the speeds that `pace` reports. The backend must be idle."""
 
     def step(self) -> list[Progress]:
         """Runs one pass. Returns the new tokens of each request, and which were cancelled."""
@@ -207,6 +213,7 @@ def overwrite_weights(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> 
 
 
 def _replaced(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+    """Returns the parameters that `weights` replace. Raises ValueError unless the names match."""
     parameters = dict(model.named_parameters())
     if has_adapter(model):  # The frozen base is not replaced.
         parameters = {name: value for name, value in parameters.items() if name in weights}

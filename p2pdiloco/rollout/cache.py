@@ -2,9 +2,11 @@
 
 Each running sequence has a row of the cache, with a slot for each token's keys and values. A
 sequence is admitted only if all rows fit at the greatest reserved length. No sequence is therefore
-preempted within its reservation, as long as the device really has that memory. Prefixes use the
-remaining memory, with LRU eviction. While the rows take more than half of the memory, finished
-sequences also stay in their rows.
+preempted within its reservation, as long as the device really has that memory.
+
+A later request can reuse the keys and values of a finished sequence from two places. `PrefixTree`
+keeps copies in the remaining memory, with LRU eviction. While the rows take more than half of the
+memory, a finished sequence is also *parked*: it stays in a spare row, until that row is needed.
 
 Shapes: K key-value heads, D head size, B slots of a stored span, S scalars of a slot.
 """
@@ -49,6 +51,7 @@ class Cache:
         """The current limit, which is lowered while memory is short. A sequence that runs alone may
         exceed it."""
         self._lengths_max: list[int] = []
+        """The reserved length of each running sequence, by row."""
         self.reuses = reuse
 
     @property
@@ -68,7 +71,7 @@ class Cache:
     def num_rows_of(self, length_max: int) -> int:
         """Returns how many sequences of this length may run at once."""
         num_fitting = self.num_slots_allowed // _rounded(length_max)
-        return num_fitting or int(self.could_admit(length_max))
+        return num_fitting or (1 if self.could_admit(length_max) else 0)
 
     def admit(self, tokens: Sequence[int], length_max: int, twin: int | None = None) -> int | None:
         """Allocates a row. Returns how many of `tokens` were cached, or None if memory is short.
@@ -144,7 +147,7 @@ class Cache:
         self.forget()
 
     def _park(self, row: int, last: int, num_held_by_last: int, tokens: Sequence[int]) -> bool:
-        """Exchanges a finished row with the last one, if the prefixes have no room for all rows.
+        """Parks a finished row by exchanging it with the last running one, if memory is tight.
 
         Returns whether it did.
         """
@@ -162,7 +165,7 @@ class Cache:
     def _if_there_is_room(self) -> Iterator[None]:
         """Abandons the `with` block and drops all prefixes if memory runs out.
 
-        No running sequence depends on either.
+        That is safe, since no running sequence needs the prefixes or the block's work.
         """
         try:
             yield
@@ -175,10 +178,12 @@ class Cache:
         """Grows the rows if needed. Their number doubles where that fits, to make copies rare."""
         if num_rows > self.rows.num_rows or length > self.rows.length:
             wanted = max(_power_of_two(num_rows), self._parked.num_rows_needed)
-            roomy = min(wanted, self.num_rows_of(length))
-            self._parked.trim(roomy, length)
-            self.prefixes.evict(roomy * length + self.prefixes.num_slots - self.num_slots_allowed)
-            self.rows.resize(roomy, length)
+            num_allocated = min(wanted, self.num_rows_of(length))
+            self._parked.trim(num_allocated, length)
+            self.prefixes.evict(
+                num_allocated * length + self.prefixes.num_slots - self.num_slots_allowed
+            )
+            self.rows.resize(num_allocated, length)
 
     def _shrink(self) -> None:
         """Shrinks the rows to the running sequences, to make room for prefixes."""
@@ -380,7 +385,7 @@ class _ParkedRows:
         self._tokens[row] = tokens
 
     def claim(self, row: int, tokens: Sequence[int]) -> int:
-        """Prepares the first spare row for a new sequence, and returns how many tokens it holds.
+        """Prepares `row`, the first spare one, for a new sequence. Returns its cached length.
 
         A parked sequence that `tokens` continue is taken over. Otherwise their longest common
         prefix with one is copied. If no spare row is empty, the oldest parked sequence is lost.
@@ -391,11 +396,13 @@ class _ParkedRows:
         source = max(shared, key=shared.__getitem__)
         num_shared = shared[source]
         is_continued = num_shared == len(self._tokens[source])
+        # The reused prefix is first placed in `target`, whose own sequence is given up.
         target = source if is_continued else self._least_needed(row)
         if target != source:
             self._rows.move(source, target, num_shared)
         self._tokens.pop(target, None)
         if target != row:
+            # The prefix moves on to `row`, and a sequence that was parked there moves to `target`.
             self._rows.swap(target, row, max(num_shared, len(self._tokens.get(row, ()))))
             self._tokens = {
                 target if each == row else each: held for each, held in self._tokens.items()

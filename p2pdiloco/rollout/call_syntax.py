@@ -84,7 +84,7 @@ class CallSyntax:
 
     def __init__(self, one: str, two: str | None) -> None:
         self._body, start = _body_of(one)
-        end = self._body.read(one, start, ())[1]
+        _, end = self._body.read(one, start, ())
         self.mark = "".join(_PIECE.findall(one[:start])[:1])
         """Calls begin with this text. If it is empty, only a whole answer can be a call."""
         self._before = _pattern(one[:start]) if self.mark else _BARE_START
@@ -92,8 +92,10 @@ class CallSyntax:
         # `_between` stays None if a turn can have only one call.
         self._between = None
         if two is not None and two.count(NAME) == 2:
-            end = self._body.read(two, _body_of(two)[1], ())[1]
-            self._between = _pattern(two[end : end + _body_of(two[end:])[1]])
+            _, first_start = _body_of(two)
+            _, first_end = self._body.read(two, first_start, ())
+            _, gap_length = _body_of(two[first_end:])
+            self._between = _pattern(two[first_end : first_end + gap_length])
 
     def read(self, text: str, tools: Sequence[JsonValue]) -> tuple[str, list[Call]]:
         """Returns the text around the calls, and the calls. A malformed call stays in the text."""
@@ -104,7 +106,8 @@ class CallSyntax:
         position = 0
         for _ in range(CALLS_MAX):
             opening = self._before.search(text, position)
-            if opening is None or len(calls) == (CALLS_MAX if self._between else 1):
+            num_calls_max = CALLS_MAX if self._between else 1
+            if opening is None or len(calls) == num_calls_max:
                 break
             found, end = self._block(text, opening.end(), tools, CALLS_MAX - len(calls))
             if found:

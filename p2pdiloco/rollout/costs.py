@@ -9,6 +9,10 @@ of acceptance, and try the first n, where n maximizes the expected tokens per se
 A draft token never ranks before its predecessor. Seer (arXiv 2511.14617) and EfficientRollout
 (arXiv 2606.18967) weigh the same gain and cost, but use one draft length for all sequences, and one
 acceptance rate in place of each token's own chance.
+
+`paying_lengths` makes that choice, with T from `CostTable` and the chances from `Reliability`.
+`Searching` pauses the search for drafts while it costs more than it saves. `Pace` derives the
+speeds that the engine reports to the dispatcher.
 """
 
 from bisect import bisect_right
@@ -20,13 +24,13 @@ from operator import mul
 from p2pdiloco.models.memory.fit import DECODED_TOKENS_MAX
 
 WIDTHS = (1, 2, 3, 5, 9, 17)
-"""Tokens per sequence at which T is measured; between them it is interpolated."""
+"""The *widths*, or tokens per sequence, at which T is measured. Between them it is interpolated."""
 _TIMED_S_MAX = 0.25
 """Once a timed step takes longer than this, larger steps are extrapolated. That keeps calibration
 to a few seconds."""
 _WIDE_TOKENS = 64
-"""The least size of the step that prices further tokens. On a CPU, the fixed cost is about a third
-of a step of this size."""
+"""The fewest tokens in the step from which larger ones are extrapolated. On a CPU, the fixed cost
+is about a third of a step of this size."""
 _SMOOTHING = 0.1
 """Weight of a new measurement."""
 _COMMON_SHARE = 0.75
@@ -72,28 +76,31 @@ class CostTable:
     def measure(self, batches: Sequence[int], timed: Callable[[int, int], float]) -> None:
         """Fills the table. `timed(batch, width)` runs such a step and returns its duration.
 
-        Once steps take longer than `_TIMED_S_MAX`, or more memory than is planned, only one wide
-        step is timed, and its time per token prices all further tokens. A slow step may be mostly a
-        fixed cost, which drafts save.
+        Once steps take longer than `_TIMED_S_MAX`, or more memory than is planned, the remaining
+        cells are extrapolated. Their further tokens are priced by one step with many tokens. A step
+        with few tokens would overprice them, since it may be mostly a fixed cost.
         """
         timed = cache(timed)
         widest = self._widths[-1]
-        wide = next((batch for batch in batches if batch * widest >= _WIDE_TOKENS), batches[-1])
+        wide_batch = next(
+            (batch for batch in batches if batch * widest >= _WIDE_TOKENS), batches[-1]
+        )
 
-        def after(known_s: float, known_tokens: int, batch: int, width: int) -> float:
+        def next_cell(known_s: float, known_tokens: int, batch: int, width: int) -> float:
+            """Returns a cell's T, given the time and the tokens of the next smaller cell."""
             if known_s <= _TIMED_S_MAX and batch * width <= DECODED_TOKENS_MAX:
                 return timed(batch, width)
-            token_s = min(known_s / known_tokens, timed(wide, widest) / (wide * widest))
+            token_s = min(known_s / known_tokens, timed(wide_batch, widest) / (wide_batch * widest))
             return known_s + token_s * (batch * width - known_tokens)
 
         self._seconds = {}
         self._rows = {}
         row = [0.0]
         for smaller, batch in pairwise((0, *batches)):
-            row = [after(row[0], smaller, batch, 1)]
+            row = [next_cell(row[0], smaller, batch, 1)]
             self._seconds[batch] = row
             for narrower, width in pairwise(self._widths):
-                row.append(after(row[-1], batch * narrower, batch, width))
+                row.append(next_cell(row[-1], batch * narrower, batch, width))
 
     def observe(self, batch: int, num_tokens: int, seconds: float) -> None:
         """Moves the table, and most of all its nearest cell, towards a real step's duration."""
@@ -158,15 +165,15 @@ class Searching:
     def __init__(self) -> None:
         self._saved_s = 0.0
         self._took_s = 0.0
-        """Moving averages per searched sequence."""
-        self._pause = 0
-        self._num_left = 0
+        """Moving averages of the time that a search saves and takes, per sequence."""
+        self._pause_steps = 0
+        self._pause_steps_left = 0
 
     def num_due(self, batch: int) -> int:
         """Returns how many sequences to search. Call it once per step."""
-        if self._num_left == 0:
-            return min(batch, _PROBED) if self._pause else batch
-        self._num_left -= 1
+        if self._pause_steps_left == 0:
+            return min(batch, _PROBED) if self._pause_steps else batch
+        self._pause_steps_left -= 1
         return 0
 
     def took(self, num_sequences: int, seconds: float, saved_s: float) -> None:
@@ -174,8 +181,8 @@ class Searching:
         self._took_s += _SMOOTHING * (seconds / num_sequences - self._took_s)
         self._saved_s += _SMOOTHING * (saved_s / num_sequences - self._saved_s)
         pays = self._saved_s >= self._took_s
-        self._pause = 0 if pays else min(max(1, 2 * self._pause), _PAUSE_MAX)
-        self._num_left = self._pause
+        self._pause_steps = 0 if pays else min(max(1, 2 * self._pause_steps), _PAUSE_MAX)
+        self._pause_steps_left = self._pause_steps
 
 
 class Reliability:
@@ -190,22 +197,23 @@ class Reliability:
 
     def __init__(self) -> None:
         self._observed = [0.0] * _NUM_BINS * _NUM_LENGTHS
-        self._held = [0.0] * _NUM_BINS * _NUM_LENGTHS
+        self._accepted = [0.0] * _NUM_BINS * _NUM_LENGTHS
 
     def observe(self, chance: float, length: int, held: bool) -> None:
-        """Records whether a drafted token, all of whose predecessors were right, was right."""
+        """Records a draft token whose predecessors were all right. `held` says that it was too."""
         index = _bin(chance, length)
         if self._observed[index] >= _OBSERVATIONS_MAX:
             self._observed[index] /= 2
-            self._held[index] /= 2
+            self._accepted[index] /= 2
         self._observed[index] += 1
-        self._held[index] += held
+        if held:
+            self._accepted[index] += 1
 
     def chance(self, claimed: float, length: int) -> float:
         """Returns the calibrated probability of a token after a match of this length."""
         index = _bin(claimed, length)
         weight = self._observed[index] + _PRIOR_WEIGHT
-        return (self._held[index] + _PRIOR_WEIGHT * claimed) / weight
+        return (self._accepted[index] + _PRIOR_WEIGHT * claimed) / weight
 
     def path_chances(self, claimed: Sequence[float], length: int) -> list[float]:
         """Returns the probability that each prefix of a draft is accepted."""
@@ -254,9 +262,9 @@ class Pace:
     The gain from drafts depends on the texts, so it is learnt from decoding steps, as the time per
     token relative to a step without drafts.
 
-    The dispatcher compares workers by these speeds, and a trajectory stays where it begins. The
-    times per token are therefore averaged over many steps. Over ten steps, equal machines differ by
-    a third.
+    The dispatcher places trajectories by these speeds, and rarely moves one afterwards. The times
+    per token are therefore averaged over many steps. Averaged over only ten, those of equal
+    machines would differ by a third.
     """
 
     def __init__(self, costs: CostTable, report_smoothing: float = REPORT_SMOOTHING) -> None:

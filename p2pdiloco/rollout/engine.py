@@ -60,9 +60,9 @@ DRAFT_TOKENS_MAX = 32
 CALIBRATION_TOKENS = 256
 """The longest context in a calibration step. Real steps at other lengths correct the cost table."""
 _CALIBRATION_SLOTS = CALIBRATION_TOKENS + WIDTHS[-1]
-_SMOOTHING = 0.05
-"""The weight of a step in the average size of the rows. It is small because prefixes must last
-until their next turn, and a brief lull must not admit a burst."""
+_ROW_SLOTS_SMOOTHING = 0.05
+"""The weight of a step in the average size of the rows, from which `prefix_tokens` follows. It is
+small, so that the dispatcher does not take a brief lull for lasting room in the cache."""
 _TIMINGS = 3
 """How often a calibration step is timed. The fastest time counts, because other programs can only
 slow a step down."""
@@ -90,15 +90,17 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class _Work:
-    """One sequence's part of a step. `draft` is the tail of the segment's tokens."""
+    """One sequence's part of a step. `segment` has the tokens that the model processes."""
 
     running: Running
     segment: Segment
     num_wanted: int
-    """The number of the segment's final tokens that need logits; 0 for an unfinished prompt."""
+    """The number of the segment's final tokens whose logits are sampled from. It is 0 for an
+    unfinished prompt."""
     draft: list[int] = field(default_factory=list)
+    """The draft tokens that this step tries, with which the segment ends."""
     guess: Draft = field(default_factory=Draft)
-    """The whole guess that the draft was cut from."""
+    """All that the drafter has proposed. `draft` is its leading part that is worth trying."""
     num_scored: int = 0
     """The number of tokens just before the wanted ones whose logits score the prompt."""
 
@@ -125,9 +127,10 @@ class Engine:
         `drafter`, nothing is drafted. Without `reuse`, each prompt is computed whole. Without
         `recomputes`, running requests keep their keys and values when the weights change.
         """
-        self._trained = frozenset(trained_parameters(model))  # Preparing freezes them all.
-        self._passing = prepare_and_check(model)
-        self.is_fused = isinstance(self._passing, FusedLlama)
+        # This must come first, since `prepare_and_check` freezes all parameters.
+        self._trained = frozenset(trained_parameters(model))
+        self._model_pass = prepare_and_check(model)
+        self.is_fused = isinstance(self._model_pass, FusedLlama)
         self.model = model
         self.dtype: torch.dtype = model.dtype
         self.costs = CostTable()
@@ -240,7 +243,7 @@ class Engine:
     def step(self) -> list[Progress]:
         started = self._clock()
         works = self.schedule()
-        self._row_slots += _SMOOTHING * (self.cache.rows.num_slots - self._row_slots)
+        self._row_slots += _ROW_SLOTS_SMOOTHING * (self.cache.rows.num_slots - self._row_slots)
         progress = self.postprocess(works, self.run(works)) if works else []
         if works:
             synchronize(self.cache.rows.device)  # An unfinished prompt has no logits to wait for.
@@ -287,13 +290,14 @@ class Engine:
         """
         scored, logits_NV = self._score_prompts(works, logits_NV)
         _constrain(works, logits_NV)
+        # Each row of the logits belongs to a sequence, and follows `index` of its draft tokens.
         places = [(work.running, index) for work in works for index in range(work.num_wanted)]
         choices = decide(
             logits_NV,
             [running.request.sampling for running, _index in places],
             [running.noise_key(index) for running, index in places],
         )
-        settled: list[tuple[_Work, list[Token]]] = []
+        verified: list[tuple[_Work, list[Token]]] = []
         start = 0
         for work in works:
             # The draft's slots count only once `_commit` knows which of its tokens were accepted.
@@ -301,13 +305,13 @@ class Engine:
             if work.num_wanted:
                 span = slice(start, start + work.num_wanted)
                 start = span.stop
-                of_work = self._settled(work, choices[span])
+                of_work = self._verify_draft(work, choices[span])
                 tokens = reported_tokens(
                     work.running.request, of_work, logits_NV[span], self.version
                 )
-                settled.append((work, tokens))
+                verified.append((work, tokens))
         progress = [work.running.commit_scores(tokens) for work, tokens in scored]
-        progress += [self._commit(work, tokens) for work, tokens in settled]
+        progress += [self._commit(work, tokens) for work, tokens in verified]
         for ended in progress:
             if ended.finish is not None:
                 self._end(ended.id)
@@ -365,7 +369,7 @@ class Engine:
                 onednn = torch.backends.mkldnn
                 undo.callback(setattr, onednn, "enabled", onednn.enabled)
                 onednn.enabled = False  # type: ignore[assignment]
-            return self._passing(segments, self.cache.rows, wanted)
+            return self._model_pass(segments, self.cache.rows, wanted)
 
     def _observe(self, works: Sequence[_Work], num_committed: int, seconds: float) -> None:
         """Records a step's duration. Steps that mix decoding and prefill update no speed."""
@@ -413,7 +417,7 @@ class Engine:
         return works
 
     def _drafts(self, decoding: Sequence[Running]) -> tuple[list[Draft], list[int]]:
-        """Returns a draft for each sequence, and how much of it to try."""
+        """Returns the drafter's guess for each sequence, and how many of its tokens to try."""
         batch = len(decoding)
         seconds = self.costs.seconds
         is_measured = batch > 0 and bool(self.costs.batches)
@@ -456,6 +460,7 @@ class Engine:
         """Scores prompt tokens. Returns them by work, and the remaining logits for sampling."""
         if not any(work.num_scored for work in works):
             return [], logits_NV
+        # Each work has its scored rows first and then its wanted rows, so the parts alternate.
         sizes = [size for work in works for size in (work.num_scored, work.num_wanted)]
         parts = torch.split(logits_NV, sizes)
         scored = []
@@ -464,29 +469,30 @@ class Engine:
                 scored.append((work, score_prompt(work.running, part_NV, self.version)))
         return scored, torch.cat(parts[1::2])
 
-    def _settled(self, work: _Work, choices: Sequence[Choice]) -> Sequence[Choice]:
+    def _verify_draft(self, work: _Work, choices: Sequence[Choice]) -> Sequence[Choice]:
         """Returns the tokens to commit for one sequence, and updates the statistics of drafts.
 
-        They are the draft's tokens as far as the rule picks them too, and the rule's next token.
+        They are the draft's leading tokens that sampling has picked too, and one sampled token
+        after them.
         """
         pairs = enumerate(zip(work.draft, choices, strict=False))
         wrong = (index for index, (token, choice) in pairs if token != choice.token)
-        settled = choices[: next(wrong, len(work.draft)) + 1]
+        verified = choices[: next(wrong, len(work.draft)) + 1]
         self.num_drafted += len(work.draft)
-        self.num_held += len(settled) - 1
+        self.num_held += len(verified) - 1
         # The whole guess is compared, so that a draft that was not tried is learnt from too.
         guess = work.guess
         for token, chance, length, choice in zip(
-            guess.tokens, guess.chances, count(guess.match_length), settled, strict=False
+            guess.tokens, guess.chances, count(guess.match_length), verified, strict=False
         ):
             self.reliability.observe(chance, length, token == choice.token)
-        return settled
+        return verified
 
-    def _commit(self, work: _Work, settled: Sequence[Token]) -> Progress:
-        """Appends the settled tokens to their sequence, up to the end of its answer."""
+    def _commit(self, work: _Work, verified: Sequence[Token]) -> Progress:
+        """Appends the verified tokens to their sequence, up to the end of its answer."""
         running = work.running
         num_before = len(running.tokens)
-        finish = running.commit([token.token for token in settled])
+        finish = running.commit([token.token for token in verified])
         new = running.tokens[num_before:]
         # The row holds the accepted draft tokens, but not yet the newest token.
         running.num_held += len(new) - 1
@@ -495,7 +501,7 @@ class Engine:
             self.scheduler.keep(work.segment.row)
         if self._drafter is not None:
             self._drafter.extend(running.request.id, new)
-        return Progress(running.request.id, tuple(settled[: len(new)]), finish, running.num_reused)
+        return Progress(running.request.id, tuple(verified[: len(new)]), finish, running.num_reused)
 
     def _end(self, request_id: str) -> None:
         """Ends a request, leaving its prefix to later turns and its answer to the drafter."""
@@ -509,7 +515,7 @@ def _prefilling(row: int, running: Running, num_tokens_max: int) -> _Work:
     """Returns the work on the next chunk of a prompt."""
     end = running.num_held + min(num_tokens_max, running.num_pending)
     chunk = Segment(row, running.num_held, running.tokens[running.num_held : end])
-    num_wanted = int(end == len(running.tokens))
+    num_wanted = 1 if end == len(running.tokens) else 0
     return _Work(running, chunk, num_wanted, num_scored=running.num_to_score(end - num_wanted))
 
 

@@ -6,7 +6,8 @@ A step is one pass. It computes either a chunk of one prompt, or the next token 
 that are decoding. The two kinds of pass take turns. A finished prompt joins the decoding batch
 (padded_batch.py), together with the waiting requests that have the same prompt.
 
-A sequence reserves memory for one slice of its answer at a time (`Request.slice_tokens`).
+A sequence reserves memory for only a *slice* of its answer at a time, which is at most
+`Request.slice_tokens` long. After each slice, it may have to make room for a waiting request.
 
 Shapes: R sequences, N positions that need logits, V vocabulary.
 """
@@ -42,8 +43,8 @@ class FallbackEngine:
 
     takes_constraints = True
     prefix_tokens = 1 << 40
-    """The most that a worker can report. A dispatcher runs fewer trajectories at once if their
-    prefixes would evict each other, which gains nothing where none are kept."""
+    """This engine keeps no prefixes, but reports the largest capacity that a worker may. A small
+    one would make the dispatcher hold back trajectories, to spare a cache that does not exist."""
     num_drafted = 0
     num_held = 0
 
@@ -78,12 +79,12 @@ class FallbackEngine:
         self._allowance = Allowance(limits.cache_bytes, num_rows, limits.chunk_tokens)
         self._waiting: deque[Running] = deque()
         self._running: list[Running] = []
-        self._prompt = PaddedBatch(model)
+        self._prefill_batch = PaddedBatch(model)
         self._prefilling: Running | None = None
-        """The running sequence that `_prompt` holds."""
-        self._batch = PaddedBatch(model)
+        """The running sequence that `_prefill_batch` holds."""
+        self._decode_batch = PaddedBatch(model)
         self._rows: list[Running] = []
-        """The sequence in each row of `_batch`. It may have stopped running since the last step."""
+        """The sequence in each row of `_decode_batch`. It may have stopped since the last step."""
         self._has_just_prefilled = False
         self._progress: list[Progress] = []
         """What the next step returns. Nothing is lost if a step runs out of memory."""
@@ -123,7 +124,7 @@ class FallbackEngine:
     @property
     def cache_bytes(self) -> int:
         """The memory that the cache takes now."""
-        return self._batch.num_bytes + self._prompt.num_bytes
+        return self._decode_batch.num_bytes + self._prefill_batch.num_bytes
 
     @property
     def cache_share(self) -> float:
@@ -131,7 +132,9 @@ class FallbackEngine:
 
     def num_rows_of(self, length_max: int) -> int:
         num_fitting = self._allowance.cache_bytes // self.row_size.of(length_max)
-        return min(self._allowance.num_rows, num_fitting) or int(length_max <= self.cache_tokens)
+        num_rows = min(self._allowance.num_rows, num_fitting)
+        # A sequence that runs alone may exceed the allowance.
+        return num_rows or (1 if length_max <= self.cache_tokens else 0)
 
     def submit(self, request: Request) -> None:
         require_answerable(self.model, request)
@@ -238,9 +241,9 @@ class FallbackEngine:
         end = running.num_held + len(chunk)
         is_last_chunk = end == len(running.tokens)
         # The last position's logits choose the first new token. Earlier ones may score the prompt.
-        num_sampled = int(is_last_chunk)
+        num_sampled = 1 if is_last_chunk else 0
         num_scored = running.num_to_score(end - num_sampled)
-        [logits_NV] = self._prompt.advance([chunk], max(1, num_scored + num_sampled))
+        [logits_NV] = self._prefill_batch.advance([chunk], max(1, num_scored + num_sampled))
         running.num_held = end
         if num_scored:
             scored = score_prompt(running, logits_NV[:num_scored], self.version)
@@ -252,11 +255,15 @@ class FallbackEngine:
     def _chunk_tokens(self, running: Running) -> int:
         if self.abilities.chunks:
             return self._allowance.chunk_tokens
-        # Such a model takes a whole prompt, unless that would need the logits of all its tokens.
+        # This model cannot continue a sequence by several tokens. It takes a prompt in one pass, or
+        # token by token if that has begun or is scored, which needs the logits of every token.
         return 1 if running.is_scoring or running.num_held else running.num_pending
 
     def _begin_decoding(self, first: Running, logits_V: Tensor) -> None:
-        """Moves a finished prompt into the batch, with a copy for each waiting request for it."""
+        """Moves a prefilled prompt into the decoding batch, and samples its first token.
+
+        Waiting requests with the same prompt get a copy of its cache, and start too.
+        """
         sequences = [first]
         # A prompt that earlier weights have computed in part is not shared.
         candidates = [] if first.is_stale else list(self._waiting)
@@ -266,14 +273,14 @@ class FallbackEngine:
                     break
                 sequences.append(self._admit(waiting))
                 waiting.num_reused = len(waiting.request.prompt) - 1
-        self._prompt.select([0] * len(sequences))
-        self._batch.join(self._prompt)
+        self._prefill_batch.select([0] * len(sequences))
+        self._decode_batch.join(self._prefill_batch)
         self._rows += sequences
         self._prefilling = None
         self._sample(sequences, logits_V.repeat(len(sequences), 1))
 
     def _decode(self) -> None:
-        logits_R1V = self._batch.advance([running.tokens[-1:] for running in self._rows])
+        logits_R1V = self._decode_batch.advance([running.tokens[-1:] for running in self._rows])
         self._sample(self._rows, logits_R1V[:, 0])
 
     def _sample(self, sequences: Sequence[Running], logits_RV: Tensor) -> None:
@@ -312,9 +319,9 @@ class FallbackEngine:
         """Frees the memory of the sequences that are no longer running."""
         if self._prefilling not in self._running:
             self._prefilling = None
-            self._prompt.clear()
+            self._prefill_batch.clear()
         kept = [row for row, running in enumerate(self._rows) if running in self._running]
-        self._batch.select(kept)
+        self._decode_batch.select(kept)
         self._rows = [self._rows[row] for row in kept]
 
     def _preempt(self) -> None:

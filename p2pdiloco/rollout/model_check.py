@@ -3,6 +3,9 @@
 An architecture can mix tokens in ways that the packed pass does not see. The check therefore
 prefills and decodes a few sequences together, and compares their logits with those of the
 unmodified model.
+
+The engine's passes are `packed.forward`, and for some architectures the faster `fused_llama.py`.
+A *plain pass* is the model's own, over one whole sequence and without a cache.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,7 +37,8 @@ part of the context causes far more."""
 _ROUNDINGS = 16
 """The allowed relative error with 16-bit weights, in machine epsilons."""
 _ENDS = ((33, 34, 37, 38), (2, 3, 4, 5))
-"""The length of each sequence after each pass: prompts, a token each, a draft, a token each."""
+"""The lengths of the two test sequences after each of four passes. These compute the prompts, one
+token each, a draft of the first sequence beside one token of the second, and one token each."""
 _LAYER_TYPES = frozenset({"full_attention", "sliding_attention"})
 _MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
@@ -56,10 +60,10 @@ def prepare_and_check(model: PreTrainedModel) -> Pass:
         expected = unmodified_logits(model, sequences)
         prepare(model)
 
-    def checked(passing: Pass) -> Pass:
-        for wanted_TV, got_TV in zip(expected, _decoded(model, passing, sequences), strict=True):
+    def checked(model_pass: Pass) -> Pass:
+        for wanted_TV, got_TV in zip(expected, _decoded(model, model_pass, sequences), strict=True):
             require_same(model, wanted_TV, got_TV[: len(wanted_TV)])
-        return passing
+        return model_pass
 
     with suppress(UnsupportedModelError), refusing_errors(model):
         if fused := fused_pass(model):
@@ -126,8 +130,10 @@ def require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> N
     """Refuses the model if these logits differ by more than rounding explains."""
     if not len(wanted_TV):
         return
-    # In 16 bits, rounding can decide whether an early token becomes an attention sink.
-    num_outliers = int(model.dtype.itemsize == 2 and len(wanted_TV) > 1 and got_TV.isfinite().all())
+    # In 16 bits, rounding can decide whether an early token becomes an attention sink. The position
+    # with the largest error is therefore ignored.
+    may_have_outlier = model.dtype.itemsize == 2 and len(wanted_TV) > 1 and got_TV.isfinite().all()
+    num_outliers = 1 if may_have_outlier else 0
     difference = (wanted_TV - got_TV).abs().amax(dim=1).topk(1 + num_outliers).values[-1]
     allowed = _rounding_of(wanted_TV, model.dtype)
     if not difference <= allowed:
@@ -200,7 +206,7 @@ def _unsupported_feature(model: PreTrainedModel) -> str | None:
 
 
 def _decoded(
-    model: PreTrainedModel, passing: Pass, sequences: Sequence[Sequence[int]]
+    model: PreTrainedModel, model_pass: Pass, sequences: Sequence[Sequence[int]]
 ) -> list[Tensor]:
     """Returns the logits [T, V] of each sequence, computed together in the passes of `_ENDS`."""
     rows = Rows(model)
@@ -215,7 +221,7 @@ def _decoded(
                 unordered.append(Segment(row, start, new_tokens))
         segments = in_pass_order(unordered)
         owners = [segment.row for segment in segments for _ in segment.tokens]
-        logits_TV = passing(segments, rows, range(len(owners))) if owners else ()
+        logits_TV = model_pass(segments, rows, range(len(owners))) if owners else ()
         for row, logits_V in zip(owners, logits_TV, strict=True):
             logits[row].append(logits_V)
     # The tolerance of 16-bit logits could hide a layer that bypasses the cache.

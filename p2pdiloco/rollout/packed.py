@@ -5,8 +5,10 @@ with explicit positions. Its matrix products therefore see no padding. Only atte
 sequences apart: our attention function (`ATTENTION`, installed by `prepare`) writes the new keys
 and values into the cache, and attends group by group.
 
-Each sequence has a row of the KV cache (cache.py). Neighbouring rows attend as a group, whose
-queries are padded to one width and so form a grid.
+Each sequence has a row of the KV cache (cache.py), and its new tokens are a *segment*. Neighbouring
+rows attend as a *group*, whose queries are padded to one width and so form a grid. For example, if
+row 0 has the new tokens 0 to 2 of the pass and row 1 has token 3, the grid is
+[[0, 1, 2], [3, padding, padding]].
 
 An architecture works if its tokens interact only through causal attention, with or without a
 sliding window and a soft cap. model_check.py refuses all others.
@@ -305,7 +307,7 @@ def _attend_whole(
 
 
 def _window(local_size: int | None = None, **_options: object) -> Window | None:
-    """Implements transformers' mask interface. Only it shows reliably if a layer has a window.
+    """Implements transformers' mask interface, the only reliable source of a layer's window.
 
     In place of a mask it returns the `Window`, which transformers passes on to `_attention` as
     `attention_mask`.

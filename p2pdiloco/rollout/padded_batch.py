@@ -163,7 +163,7 @@ def proven_abilities(model: PreTrainedModel) -> Abilities:
     with refusing_errors(model):
         expected = unmodified_logits(model, sequences)
 
-    def require(abilities: Abilities) -> Abilities:
+    def checked(abilities: Abilities) -> Abilities:
         with refusing_errors(model):
             decoded = _decoded(model, sequences, abilities)
             for wanted_TV, got_TV in zip(expected, decoded, strict=True):
@@ -173,13 +173,14 @@ def proven_abilities(model: PreTrainedModel) -> Abilities:
                 _require_continued_states(model)
         return abilities
 
+    # The order is: both abilities, only batches, only chunks, and neither.
     *better, least = (Abilities(*each) for each in product((True, False), repeat=2))
     for abilities in better:
         try:
-            return require(abilities)
+            return checked(abilities)
         except UnsupportedModelError:
             continue
-    return require(least)
+    return checked(least)
 
 
 @torch.inference_mode()
@@ -191,8 +192,10 @@ def measure_row(model: PreTrainedModel) -> RowSize:
         batch = PaddedBatch(model)
         batch.advance([tokens])
         sizes.append(batch.num_bytes)
-    token_bytes = max(1, -((sizes[1] - sizes[0]) // (len(longer) - len(shorter))))
-    return RowSize(sizes[1], token_bytes)
+    longer_bytes, shorter_bytes = sizes
+    # This is the growth per token, rounded up.
+    token_bytes = max(1, -((shorter_bytes - longer_bytes) // (len(longer) - len(shorter))))
+    return RowSize(shorter_bytes, token_bytes)
 
 
 def _join_layer(layer: object, other: object) -> None:

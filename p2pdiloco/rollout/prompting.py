@@ -1,7 +1,8 @@
 """Encodes text and messages as a model's prompt, and decodes the model's answer.
 
-The tokens that the model has generated are never encoded again. Only the text after them is
-rendered, so a chat template that rewrites earlier turns cannot change them.
+An RL conversation grows by appending tokens. Those that the model has generated are kept, and
+`chat_continuation` encodes only the text that follows them. A chat template that rewrites earlier
+turns therefore cannot change what the model is trained on.
 """
 
 import inspect
@@ -41,11 +42,12 @@ _RESERVED_VARIABLES = frozenset(
         *("messages", "raise_exception", "strftime_now"),
     ]
 )
-"""transformers takes a template's variables beside its own arguments, and lets them replace the
-special tokens and the functions that it gives to every template."""
+"""The names that a request may not use for a template's variables. In transformers they would
+replace an argument of the renderer, a special token, or a function of the template."""
 _PIECE_CHARACTERS = 1 << 14
+"""The tokens of a long text are first counted in pieces of this size."""
 _SEAM_TOKENS = 128
-"""A long text is first counted in pieces of this size, and a cut adds at most this many tokens."""
+"""Cutting a text between two pieces adds at most this many tokens to its count."""
 
 
 class PromptTooLong(ValueError):
@@ -68,8 +70,10 @@ class Prompter:
 
     Methods raise ValueError, with the cause, for messages that the chat template cannot render.
 
-    With `fixes_date`, a template prints `TEMPLATE_DATE` in place of today's date. The lines in
-    which a run has written its prompt defaults into the template are left as they are.
+    The template may begin with lines that set the run's *defaults*: the system message and the
+    thinking mode with which the model is trained (data/chat/prompt_defaults.py).
+
+    With `fixes_date`, the rest of the template prints `TEMPLATE_DATE` in place of today's date.
     """
 
     def __init__(
@@ -83,22 +87,28 @@ class Prompter:
         self._fixes_date = fixes_date
         self._defaults = defaults_in(tokenizer)
         self.end_tokens = frozenset(end_tokens)
-        names = [tokenizer.decode([token]) for token in sorted(self.end_tokens)]
-        self._ends = re.compile("|".join(map(re.escape, filter(str.strip, names))) or "(?!)")
-        self._context = self._encode("\n")
+        self._end_token_pattern = _pattern_of(tokenizer, self.end_tokens)
+        self._newline_tokens = self._encode("\n")
+        """Some tokenizers add or drop a space at the start of a text. A text that follows other
+        tokens is therefore encoded and decoded behind a line break, which is then removed."""
         first = tokenizer.encode("a")[:1]
-        self._start: list[int] = first if first == [tokenizer.bos_token_id] else []
+        self._start_tokens: list[int] = first if first == [tokenizer.bos_token_id] else []
+        """The BOS token if the tokenizer puts one before a text, and otherwise nothing."""
 
     @cached_property
     def tool_format(self) -> ToolFormat:
-        return ToolFormat(self.tokenizer, self._apply_template, self._ends)
+        return ToolFormat(self.tokenizer, self._apply_template, self._end_token_pattern)
 
     @cached_property
     def marks(self) -> TemplateMarks:
         return template_marks(self.tokenizer)
 
     def task_prompt(self, messages: Sequence[Message], tools: Sequence[JsonValue]) -> list[int]:
-        """Is like `chat_prompt`, but a question that is already rendered is read as it stands."""
+        """Encodes the prompt of an RL task, as `chat_prompt` does.
+
+        Some data has the chat template applied to its questions already. Such a question is encoded
+        as it stands.
+        """
         text = self.marks.rendered_prompt(messages)
         return self.chat_prompt(messages, tools) if text is None else self._encode(text)
 
@@ -107,9 +117,9 @@ class Prompter:
 
         Raises PromptTooLong if the text is far beyond `tokens_max`.
         """
-        self._require_room(text, tokens_max)
+        self._refuse_far_too_long(text, tokens_max)
         tokens = self._encode(text)
-        return tokens if tokens[:1] == self._start else self._start + tokens
+        return tokens if tokens[:1] == self._start_tokens else self._start_tokens + tokens
 
     def chat_prompt(
         self,
@@ -125,7 +135,7 @@ class Prompter:
         """
         _require_template_variables(arguments or (), self.tokenizer)
         text = self._render(messages, tools, opens_turn=True, arguments=arguments)
-        self._require_room(text, tokens_max)
+        self._refuse_far_too_long(text, tokens_max)
         return self._encode(text)
 
     def chat_continuation(
@@ -136,30 +146,47 @@ class Prompter:
         *,
         has_end_token: bool,
     ) -> list[int]:
-        """Returns the tokens between the answer with which `messages` end and the next one."""
+        """Returns the tokens between the model's last answer and its next one.
+
+        `messages` end with the last answer, and `replies` are the environment's reply to it. In
+        ChatML, the reply "more" gives the tokens of
+
+            <|im_end|>\\n<|im_start|>user\\nmore<|im_end|>\\n<|im_start|>assistant\\n
+
+        With `has_end_token`, the model has written the first `<|im_end|>`, so that is left out.
+        """
         before = self._render(messages, tools, opens_turn=False)
         after = self._render([*messages, *replies], tools, opens_turn=True)
-        ends = list(self._ends.finditer(before))
-        later_ends = list(self._ends.finditer(after))
-        if ends and not before[ends[-1].end() :].strip() and len(later_ends) >= len(ends):
-            end = later_ends[len(ends) - 1]
+
+        # A template may rewrite an answer once a reply follows, as by dropping its thinking. If the
+        # answer is closed by the n-th end token of `before`, we look for the n-th one of `after`.
+        ends_before = list(self._end_token_pattern.finditer(before))
+        ends_after = list(self._end_token_pattern.finditer(after))
+        is_closed = bool(ends_before) and not before[ends_before[-1].end() :].strip()
+        if is_closed and len(ends_after) >= len(ends_before):
+            end = ends_after[len(ends_before) - 1]
             return self.continuation(after[end.end() if has_end_token else end.start() :])
+
+        # Otherwise the continuation is the text that the replies have appended.
         if not after.startswith(before):
             raise ValueError("the chat template does not show where the model's turn ends")
         rest = after[len(before) :]
-        closing = self._ends.match(rest) if has_end_token else None
+        closing = self._end_token_pattern.match(rest) if has_end_token else None
         return self.continuation(rest[closing.end() :] if closing else rest)
 
     def continuation(self, text: str) -> list[int]:
         """Encodes text that follows other tokens, without the leading space of some tokenizers."""
         tokens = self._encode(f"\n{text}")
-        num_context = len(self._context)
-        return tokens[num_context:] if tokens[:num_context] == self._context else self._encode(text)
+        num_newline_tokens = len(self._newline_tokens)
+        if tokens[:num_newline_tokens] == self._newline_tokens:
+            return tokens[num_newline_tokens:]
+        return self._encode(text)  # The line break has merged with the text's first token.
 
     def decode(self, tokens: Sequence[int]) -> str:
         """Returns the text of an answer, with any leading space and without the end token."""
         kept = tokens[:-1] if tokens and tokens[-1] in self.end_tokens else tokens
-        return self._decode([*self._context, *kept]).removeprefix(self._decode(self._context))
+        text = self._decode([*self._newline_tokens, *kept])
+        return text.removeprefix(self._decode(self._newline_tokens))
 
     def message(self, answer: str, tools: Sequence[JsonValue] = ()) -> Message:
         """Returns the answer as an assistant's message. Calls are parsed only with `tools`."""
@@ -172,8 +199,11 @@ class Prompter:
         texts = self.tokenizer.batch_decode([[token] for token in range(len(self.tokenizer))])
         return frozenset(token for token, text in enumerate(texts) if "\n" in text)
 
-    def _require_room(self, text: str, tokens_max: int | None) -> None:
-        """Counts a long text piece by piece, so that a refusal costs no more than a full prompt."""
+    def _refuse_far_too_long(self, text: str, tokens_max: int | None) -> None:
+        """Raises PromptTooLong if the text certainly has more than `tokens_max` tokens.
+
+        It counts piece by piece and stops at the limit, so a huge text is never tokenized whole.
+        """
         if tokens_max is None or len(text) <= max(_PIECE_CHARACTERS, tokens_max):
             return
         num_tokens = 0
@@ -197,7 +227,8 @@ class Prompter:
         arguments: Mapping[str, JsonValue] | None = None,
     ) -> str:
         if tools or involves_tools(messages):
-            messages = self._defaults.with_system(messages)  # It may have to list the tools.
+            # The default system message is added first, since the tools may be listed in it.
+            messages = self._defaults.with_system(messages)
             messages, tools = self.tool_format.for_template(messages, tools)
         return self._apply_template(messages, tools, opens_turn=opens_turn, arguments=arguments)
 
@@ -231,13 +262,22 @@ class Prompter:
         return str(text)
 
     def _tokenizer_for(self, arguments: Mapping[str, JsonValue] | None) -> PreTrainedTokenizerBase:
-        """Returns the tokenizer, without the run's setting if a request asks for thinking.
+        """Returns the tokenizer whose template renders a request with these arguments.
 
-        An export ignores that switch, since other servers set it unasked. Ours does not set it.
+        If a run trains without thinking, its defaults force thinking off, because llama.cpp and
+        Ollama switch it on unasked. Here only the client can switch it on, so such a request gets
+        a template whose only default is the system message.
         """
         if arguments and any(arguments.get(name) for name in THINKING_SWITCHES):
             return with_defaults(self.tokenizer, PromptDefaults(self._defaults.system))
         return self.tokenizer
+
+
+def _pattern_of(tokenizer: PreTrainedTokenizerBase, tokens: Iterable[int]) -> re.Pattern[str]:
+    """Returns a pattern that matches the text of any of these tokens, except blank ones."""
+    texts = [tokenizer.decode([token]) for token in sorted(tokens)]
+    matches_nothing = "(?!)"
+    return re.compile("|".join(map(re.escape, filter(str.strip, texts))) or matches_nothing)
 
 
 def _require_template_variables(names: Iterable[str], tokenizer: PreTrainedTokenizerBase) -> None:

@@ -1,6 +1,8 @@
 """The engine's requests, their state, and the tokens that are reported for them.
 
-Log-probabilities follow the convention of sampling.py.
+An engine takes a `Request`, tracks it as a `Running`, and reports its new tokens as `Progress`. To
+*score* a prompt is to report the log-probability of each of its own tokens. Log-probabilities
+follow the convention of sampling.py.
 
 Shapes: N positions, V tokens in the vocabulary, A alternatives.
 """
@@ -49,7 +51,7 @@ class Request:
     id: str
     """Unique among the requests of an engine at one time."""
     trajectory: str
-    """The trajectory's name, which keys the noise together with seed and position."""
+    """A name that, with the seed and a token's position, selects the sampling's random numbers."""
     prompt: tuple[int, ...]
     """The whole trajectory so far."""
     num_tokens_max: int
@@ -62,8 +64,8 @@ class Request:
     """Whether the prompt's own tokens are reported, from the second on."""
     constraint: Constraint | None = None
     slice_tokens: int | None = None
-    """Cache is reserved for this many answer tokens at a time, and waiting requests go first after
-    each slice. With None, it is reserved for the whole answer."""
+    """Cache is reserved for a *slice* of this many answer tokens at a time, and waiting requests go
+    first after each slice. With None, it is reserved for the whole answer."""
 
     def __post_init__(self) -> None:
         if not self.prompt:
@@ -115,7 +117,7 @@ class Progress:
 
 @dataclass(eq=False, slots=True)
 class Running:
-    """A request that is waiting or has a row."""
+    """The state of a request that waits in the queue, or runs in a row of the KV cache."""
 
     request: Request
     tokens: list[int]
@@ -147,7 +149,10 @@ class Running:
 
     @property
     def reusable(self) -> list[int]:
-        """The tokens up to the first whose logits are needed. All but the last may be cached."""
+        """The tokens up to and including the first whose logits are still needed.
+
+        The model must process that last one. The others may come from the prefix cache.
+        """
         return self.tokens[: self.num_scored + 1] if self.is_scoring else self.tokens
 
     @property

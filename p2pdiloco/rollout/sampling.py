@@ -10,6 +10,10 @@ function of its arguments and of i. The token therefore depends only on z, and n
 on drafts. T = 0 is greedy. A token is kept if z_i is at least the top_k-th largest logit (ties
 stay), and if the likelier kept tokens have less than the share top_p of the mass at temperature T.
 
+To save time, `decide` computes the noise only for the tokens that could win. For 255 of 256 tokens
+the noise is *quiet*, that is, below `_QUIET_MAX`, and their random bits show that cheaply. Such a
+token cannot win if its logit is far below the largest.
+
 Log-probabilities are those of a trainer that divides logits by the temperature (as TRL does):
 log softmax(z / T), with neither top-k nor top-p; for T = 0 those of T = 1.
 
@@ -34,8 +38,7 @@ _MIX_2 = -0x6B2FB644ECCEEE15
 _NOISE_MIN = -3.61
 """A lower bound on the noise, since the uniform number u is at least 2^-53."""
 _QUIET_MAX = 5.55
-"""An upper bound on "quiet" noise, which is all noise except where the first 8 bits of u are
-set."""
+"""An upper bound on the noise, unless the first 8 bits of u are all set."""
 _LOGITS_AT_ONCE = 1 << 17
 """Logits per chunk on a CPU. This many stay in its cache between operations."""
 _LOGITS_AT_ONCE_ON_GPU = 1 << 23
@@ -97,7 +100,8 @@ def _noise(mixed: Tensor, dtype: torch.dtype) -> Tensor:
     """Takes SplitMix64's last step, and turns the first 52 bits of the result into Gumbel noise."""
     bits = _shifted(mixed ^ _shifted(mixed, 31), 12)
     log_u = bits.to(dtype).add_(0.5).mul_(2.0**-52).log_()
-    if dtype != torch.float64:  # For the largest noise, u would round to 1.
+    if dtype != torch.float64:
+        # For the largest noise, u would round to 1. Above 0.5, log u is computed from 1 - u.
         rest = ((1 << 52) - bits).to(dtype).sub_(0.5).mul_(2.0**-52)
         log_u = torch.where(rest < 0.5, rest.neg().log1p_(), log_u)
     return log_u.neg_().log_().neg_()
@@ -126,10 +130,7 @@ def _spans(logits_NV: Tensor) -> Iterator[slice]:
 
 
 def _decide(logits_NV: Tensor, samplings: Sequence[Sampling], keys: Sequence[int]) -> list[Choice]:
-    """Implements `decide` for one chunk of rows.
-
-    To save time, the noise is computed only for the tokens that could win.
-    """
+    """Implements `decide` for one chunk of rows."""
     cut = _Cut.of(samplings, logits_NV)
     keys_N = torch.tensor(keys, dtype=torch.int64, device=logits_NV.device)
     mixed_NV = _mixed(keys_N, logits_NV.shape[1])

@@ -1,4 +1,11 @@
-"""Schedules requests: bounded queue, in-order admission, chunked prefill."""
+"""Queues the built-in engine's requests, and admits them in order to the rows of the KV cache.
+
+Requests often share a prompt. A request's *twin* is a running sequence with the same prompt, whose
+keys and values it copies.
+
+A sequence may reserve cache for only a *slice* of its answer at a time. `renew` then gives it the
+next slice, or its row to a waiting request.
+"""
 
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
@@ -37,7 +44,7 @@ class Scheduler:
             while self.waiting and len(self.running) + len(deferred) < self.num_rows_max:
                 candidate = self.waiting[0]
                 twin = self._twin(candidate)
-                if self._is_coming(candidate, twin):
+                if self._is_being_prefilled(candidate, twin):
                     deferred.append(self.waiting.popleft())
                     continue
                 num_held = self._cache.admit(candidate.reusable, candidate.length_wanted, twin)
@@ -118,7 +125,7 @@ class Scheduler:
         rows = (i for i, running in fresh if running.request.prompt == prompt)
         return next(rows, None) if self._cache.reuses else None
 
-    def _is_coming(self, candidate: Running, twin: int | None) -> bool:
+    def _is_being_prefilled(self, candidate: Running, twin: int | None) -> bool:
         """Returns whether a running sequence is about to compute an uncached part of this prompt.
 
         The first trajectory of a group thus computes the shared prompt, and the others copy it.

@@ -55,6 +55,7 @@ To call one, write:
 
 _QUESTION = "qu73059"
 _ANSWER = "an73059"
+"""Made-up words for the probe chats. call_syntax.py has those of the probe call."""
 _ASKED: Message = {"role": "user", "content": _QUESTION}
 _ANSWERED: Message = {"role": "assistant", "content": _ANSWER}
 _PROBE = Call(NAME, {KEY: VALUE, OTHER_KEY: OTHER_VALUE})
@@ -109,14 +110,14 @@ class ToolFormat:
         prompt = render([_ASKED], _TOOLS, opens_turn=True)
         self._lists_tools = NAME in prompt
         self._has_system = self._shows(_ANSWER, [{"role": "system", "content": _ANSWER}, _ASKED])
-        self._write_calls = self._writer(prompt)
-        one = self._turn([_PROBE])
-        self.opening = one.partition(NAME)[0].lstrip()
+        self._write_calls = self._choose_call_writer(prompt)
+        one_call = self._text_of_calls([_PROBE])
+        self.opening = one_call.partition(NAME)[0].lstrip()
         """The text that the model writes before the name of the first function."""
         try:
-            self._reader = self._checked(self._reader_of(tokenizer, prompt, one))
+            self._reader = self._checked(self._reader_of(tokenizer, prompt, one_call))
         except ValueError as error:
-            shown = self._turn([Call("f", {"x": "a", "y": 1})]).strip()
+            shown = self._text_of_calls([Call("f", {"x": "a", "y": 1})]).strip()
             raise ValueError(
                 f"tool calls of this model cannot be read: its template writes {shown!r:.200}, "
                 f"and {error}; use a model whose calls are JSON or tagged arguments, or whose "
@@ -148,23 +149,23 @@ class ToolFormat:
         if len(answer) <= ANSWER_CHARACTERS_MAX:
             content, calls = self._reader.read(answer, tools)
             if calls:
-                return _calling(content.rstrip(), calls, answer)
+                return _message_with_calls(content.rstrip(), calls, answer)
         return {"role": "assistant", "content": answer}
 
     def around_arguments(self, name: str) -> tuple[str, str] | None:
         """Returns the text of a call of this function before its arguments, and after them. Returns
         None if the model does not write arguments as one JSON object."""
-        turn = self._turn([Call(NAME, {KEY: VALUE})]).lstrip()
+        turn = self._text_of_calls([Call(NAME, {KEY: VALUE})]).lstrip()
         match _JSON_ARGUMENTS.split(turn):
             case [before, after]:
                 return before.replace(NAME, name), after.replace(NAME, name)
         return None
 
-    def _writer(self, prompt: str) -> Callable[[Sequence[Message]], list[Message]]:
+    def _choose_call_writer(self, prompt: str) -> Callable[[Sequence[Message]], list[Message]]:
         """Returns the function that rewrites calls into the form that the template accepts."""
         if not self._lists_tools:
             return _with_calls_as_text
-        exchange = [_ASKED, _calling("", [_PROBE], "")]
+        exchange = [_ASKED, _message_with_calls("", [_PROBE], "")]
         if self._shows(VALUE, exchange):
             return list  # The template writes calls itself, so the messages are only copied.
         if self._shows(VALUE, _with_arguments_as_text(exchange)):
@@ -177,37 +178,38 @@ class ToolFormat:
         )
 
     def _shows(self, text: str, messages: Sequence[Message]) -> bool:
+        """Returns whether the template accepts these messages, and its output contains `text`."""
         with suppress(ValueError):
             return text in self._render(messages, _TOOLS, opens_turn=False)
         return False
 
-    def _turn(self, calls: Sequence[Call]) -> str:
+    def _text_of_calls(self, calls: Sequence[Call]) -> str:
         """Returns the text that the model writes for these calls, without its end token."""
         # The turn is rendered with a plain answer and with the calls. What both have in common at
         # the start is the turn's header, which the model does not write.
         plain, calling = (
             self.render([_ASKED, turn], _TOOLS, opens_turn=False).rpartition(_QUESTION)[2]
-            for turn in (_ANSWERED, _calling("", calls, ""))
+            for turn in (_ANSWERED, _message_with_calls("", calls, ""))
         )
         turn = without_shared_start(calling, plain.partition(_ANSWER)[0])
         end = self._ends.search(turn, turn.rfind(calls[-1].name) + 1)
         return turn[: end.start()] if end else turn
 
-    def _reader_of(self, tokenizer: PreTrainedTokenizerBase, prompt: str, one: str) -> _Reader:
-        """Returns the parser of calls. `one` is the text of a turn with one probe call."""
+    def _reader_of(self, tokenizer: PreTrainedTokenizerBase, prompt: str, one_call: str) -> _Reader:
+        """Returns the parser of calls. `one_call` is the text of a turn with one probe call."""
         has_parser = getattr(tokenizer, "response_template", None) is not None
         if has_parser and self._write_calls is not _with_calls_as_text:
             header = self.render([_ASKED, _ANSWERED], _TOOLS, opens_turn=False)
             return _ResponseTemplate(tokenizer, prompt, header.partition(_ANSWER)[0])
         try:
-            two = self._turn([_PROBE, _PROBE])
+            two_calls = self._text_of_calls([_PROBE, _PROBE])
         except ValueError:
-            two = None  # The template refuses two calls in one turn.
-        return CallSyntax(one, two)
+            two_calls = None  # The template refuses two calls in one turn.
+        return CallSyntax(one_call, two_calls)
 
     def _checked(self, reader: _Reader) -> _Reader:
         """Returns the parser if it reads a probe call back exactly. Raises ValueError otherwise."""
-        if reader.read(self._turn([_TYPED_PROBE]), _TOOLS)[1] != [_TYPED_PROBE]:
+        if reader.read(self._text_of_calls([_TYPED_PROBE]), _TOOLS)[1] != [_TYPED_PROBE]:
             raise ValueError("that does not read back as it was")
         return reader
 
@@ -216,8 +218,8 @@ class ToolFormat:
 class _ResponseTemplate:
     """A wrapper of transformers' response parser.
 
-    `prompt` may leave a reasoning block open, which `header` has closed. Both are tried as the
-    prefix.
+    That parser needs the text before the answer. `prompt` is that text as in generation, and may
+    leave a reasoning block open. `header` is that text in a finished chat. Both are tried.
     """
 
     tokenizer: PreTrainedTokenizerBase
@@ -240,7 +242,7 @@ def involves_tools(messages: Sequence[Message]) -> bool:
     return any(message.get("tool_calls") for message in messages)
 
 
-def _calling(content: str, calls: Sequence[Call], answer: str) -> Message:
+def _message_with_calls(content: str, calls: Sequence[Call], answer: str) -> Message:
     """Returns an assistant's message with these calls, whose ids are hashes of `answer`."""
     entries: list[JsonValue] = [
         {
