@@ -4,6 +4,11 @@ A subclass must supply `trainer`, and overrides `score` if it has held-out data.
 builds the model, answers sample prompts, and writes the trained checkpoint with its tokenizer and
 chat template.
 
+An evaluation during training scores only the *standard sample*, a small fixed part of the held-out
+data. A *sample share* is the size of another sample relative to that one, so the constant
+`STANDARD_SAMPLE` is 1. `evaluate_part` stores the share on the task while it calls `score`, which
+asks `num_to_score` or `part_of` how much to evaluate.
+
 The learner process, `check` and `export` use tasks only through this interface.
 """
 
@@ -72,13 +77,14 @@ class Score:
     examples: Sequence[ExampleLoss] = ()
     """The loss of each example, in a fixed order. Their weighted mean is `nats_per_token`."""
     has_reused: bool = False
-    """Whether some examples were known already, so that the evaluation's time predicts nothing."""
+    """Whether some losses came from a cache. The evaluation's time then predicts no other's."""
 
     def reported_examples(self) -> tuple[ExampleLoss, ...]:
         """Returns `examples` in the compact form in which they are sent and stored.
 
-        There are none if they are not finite or do not add up to the loss, as when a subclass has
-        replaced only that. Models are then compared by their means.
+        The result is empty if there are too many, if they are not finite, or if their mean is not
+        `nats_per_token`, as when a subclass has replaced only that field. Models are then compared
+        by their means.
         """
         if not (
             0 < len(self.examples) <= REPORTED_EXAMPLES_MAX and math.isfinite(self.nats_per_token)
@@ -175,7 +181,7 @@ class Task(ABC):
         return EvaluationCache()
 
     def held_out_size(self) -> HeldOutSize:
-        """Counts the held-out examples. Without this, no sample exceeds the standard one."""
+        """Counts the held-out examples. If unknown, no sample exceeds the standard one."""
         return UNKNOWN_SIZE
 
     def num_to_score(self) -> int:
@@ -280,6 +286,7 @@ class Task(ABC):
 
         This is the record that was made with the shards. An empty record has no file.
         """
+        # A record of private data is not among the run's files, but the peer may have its own.
         name = CONVENTIONS_FILE if listed(self.spec, CONVENTIONS_FILE) else OWN_CONVENTIONS_FILE
         if name == CONVENTIONS_FILE or (self.files.root / name).exists():
             return ChatConventions.model_validate_json((self.files.root / name).read_bytes())
@@ -344,19 +351,19 @@ class Task(ABC):
         """Writes the tokenizer, unless the checkpoint's files already behave like it. Returns
         warnings."""
         spec = self.spec
-        is_there = has_tokenizer(folder)
-        if not is_there and spec.model.checkpoint is None:
+        had_tokenizer = has_tokenizer(folder)
+        if not had_tokenizer and spec.model.checkpoint is None:
             # Only a pretrained model has seen positions beyond the run's sequence length.
             tokenizer.model_max_length = spec.data.sequence_length
         ends = tokenizer.convert_ids_to_tokens(self.end_tokens())
         # Special tokens that the model has learnt to write must not be hidden when it is decoded.
         shown = set(self.conventions.special_tokens) - set(ends)
         texts = texts_of(self.stored_examples(), tokenizer)
-        checked = differences(tokenizer, texts + probes(tokenizer), folder)
-        is_replaced = bool(shown) or not is_there or any(checked)
+        mismatches = differences(tokenizer, texts + probes(tokenizer), folder)
+        is_replaced = bool(shown) or not had_tokenizer or any(mismatches)
         if is_replaced:
             settings.write_tokenizer(tokenizer, self.files.tokenizer, folder, shown)
-        if is_there and self._changes_template():
+        if had_tokenizer and self._changes_template():
             settings.replace_template(folder, tokenizer.chat_template)
         return list(differences(tokenizer, texts, folder)) if is_replaced else []
 

@@ -3,6 +3,9 @@
 Direct preference optimization, arXiv 2305.18290, eq. 7. `data/tokenizing/pairs.py` makes the
 examples.
 
+The *reference* is the model before training. The *balancing loss* is the auxiliary loss of a
+mixture of experts, and 0 for other models. A `Tree` is a row whose sequences share their prefix.
+
 Shapes: P pairs.
 """
 
@@ -44,7 +47,8 @@ class Preference(Objective):
         super().__init__(model, takes_trees=True)
         self._reference = reference
         self._beta = beta
-        for name, module in model.named_modules():  # The reference has no dropout; it adds noise.
+        # The reference is computed without dropout, so dropout would add noise to the margins.
+        for name, module in model.named_modules():
             if isinstance(module, torch.nn.Dropout) and "lora_dropout" not in name:
                 module.p = 0.0
 
@@ -62,9 +66,9 @@ class Preference(Objective):
         """
         head_of(self.model)  # FSDP2 must find the trained modules in its first pass
         with evaluating(self.model), self._reference.in_place():
-            first_p, _ = self.log_odds(rows)
-        now_p, balancing = self.log_odds(rows)
-        return self._beta * (now_p - first_p), balancing
+            reference_p, _ = self.log_odds(rows)
+        policy_p, balancing = self.log_odds(rows)
+        return self._beta * (policy_p - reference_p), balancing
 
     def log_odds(self, rows: Sequence[Row]) -> tuple[Tensor, Tensor | float]:
         """Returns log p(chosen) - log p(rejected), and the balancing loss."""

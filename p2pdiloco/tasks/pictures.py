@@ -1,6 +1,7 @@
 """The task `pictures`: predict the answers of chats about pictures (docs/how-to/pictures.md).
 
-It is the task `chat`, with the output of a frozen tower in the slots of each picture.
+It works like the task `chat`. Each picture takes some placeholder tokens of the sequence, its
+*slots*. The model's frozen image encoder, the *tower*, supplies their embeddings.
 """
 
 import shutil

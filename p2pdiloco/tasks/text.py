@@ -1,4 +1,11 @@
-"""The task `text`: predict every token of documents."""
+"""The task `text`: predict every token of documents.
+
+The tasks `chat`, `dpo` and `pictures` extend it. Their examples mark which tokens are answers,
+while those of `text` are windows of a fixed length.
+
+The *standard sample* is the start of the held-out data, which most evaluations score (base.py). The
+*general chats* are built-in everyday conversations, whose loss shows what a model has forgotten.
+"""
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
@@ -43,6 +50,7 @@ class TextTask(Task):
 
     _stream: ShardStream | None = None
     _dealt: DealtStream[Example] | None = None
+    """Wraps `_stream` if the core divides the data among the members."""
 
     def batches(self, node_key: str) -> Stream:
         """Returns this node's endless stream of batches."""
@@ -123,7 +131,8 @@ class TextTask(Task):
 
     @cached_property
     def _general_tokenizer(self) -> PreTrainedTokenizerBase:
-        """Asks as the export does, but without thinking, for which the chats have no room."""
+        """The tokenizer for the general chats. It builds prompts as the export does, but with
+        thinking off, since their answers are too short for that."""
         asking = self.asking_tokenizer
         system = defaults_in(asking).system
         return with_defaults(asking, PromptDefaults(system, thinking_off(asking)))
@@ -155,7 +164,10 @@ class TextTask(Task):
 
     @property
     def _cuts_sample(self) -> bool:
-        """Whether the sample ends within an example, as a part of a few long windows does."""
+        """Whether a sample smaller than the standard one is cut by tokens instead of by examples.
+
+        That is so for windows of text, of which the standard sample has only a few.
+        """
         return not self.spec.traits.marks_answers and self.sample_share < STANDARD_SAMPLE
 
     def _held_out_sample(self) -> list[Example]:

@@ -1,6 +1,7 @@
-"""Derives a step's tasks and seeds from nothing but the run, the step and their assignee.
+"""Derives the tasks and the random seeds of an RL step from the run's key and the step's number.
 
-Any worker can thus play any trajectory, given only its number.
+A *trajectory* is one attempt at a task, and a *group* is all attempts at the same task. Any worker
+can play any trajectory, given only its number.
 
 A step normally has one *draw* of tasks, number 0. If that brings no reward, its dispatcher makes
 another. A trajectory's number holds its draw, and its index within the draw.
@@ -16,7 +17,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.spec.rl import HELD_MAX
 
 SHARED = PeerId("")
-"""The assignee of the tasks that a dispatcher places."""
+"""The `StepTasks.owner` of tasks that belong to no node, so that any worker may get them."""
 
 
 def trajectory_of(draw: int, index: int) -> int:
@@ -37,7 +38,7 @@ def group_of(trajectory: int, group_size: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class StepTasks:
-    """The tasks of one step for one assignee."""
+    """The tasks of one step."""
 
     run_id: str
     """The run's id, or a key in its place: a `rules.task_key`, or the name of a held-out set."""

@@ -139,7 +139,8 @@ def _from_wire(wire: _Wire) -> Episode:
     spans = list(zip(wire.starts, wire.ends, strict=True))
     edges = [0, *(edge for span in spans for edge in span)]
     in_order = all(start < end for start, end in spans) and edges == sorted(edges)
-    if not in_order or edges[1] == 0 or edges[-1] > len(tokens):
+    has_prompt = edges[1] != 0
+    if not in_order or not has_prompt or edges[-1] > len(tokens):
         raise ValueError(f"answers {spans[:3]} of {len(tokens)} tokens")
     num_generated = sum(end - start for start, end in spans)
     if len(logprobs) != num_generated or len(versions) != num_generated:

@@ -1,13 +1,18 @@
 """The task `rl` and its inner loop: one AdamW step of GRPO for each minibatch of a share.
 
+A *share* is this learner's portion of one RL step's episodes. It is split into one *part* for each
+inner step, and a part has one minibatch unless the dispatcher has enlarged the step (shares.py).
+
 With a KL penalty, the reference policy is renewed every `reference_steps` merges, as in GRPO's
 outer iterations. It is the first version of that period that the learner receives, so a late joiner
 has a newer reference than the others.
 
-Two rules make the mean of the learners' updates that of one trainer. Adam
-divides by the gradient's noise, which for 1/M of the episodes is sqrt(M) times larger, so the rate
-is multiplied by sqrt(M). And the schedule counts a learner's own updates: Adam's first ones have
-full length whatever the gradient, so steps without advantages must not use up the warm-up.
+Two rules make the mean of the learners' updates resemble the update of a single trainer:
+
+- Adam divides by the gradient's noise, which for 1/M of the episodes is sqrt(M) times larger. The
+  learning rate is therefore multiplied by sqrt(M).
+- The rate's schedule counts only the updates that a learner has applied. Adam's first updates are
+  large whatever the gradient, so steps without an update must not use up the warm-up.
 """
 
 import math
@@ -33,7 +38,7 @@ from p2pdiloco.tasks.rl.shares import Part, Shares
 RATE_FACTOR_MAX = 4.0
 """The cap on the learning rate's factor sqrt(M), which 16 equal shares reach.
 
-A learner's later steps start from where its first step has taken it.
+A learner takes its later steps from where the first has led, so that one must not be too long.
 """
 
 
@@ -96,6 +101,7 @@ class RlLoop(FittedLoop):
         gradient counts as a step without tokens, since no other part can replace it.
         """
         part = self.shares.take()
+        # The model is a single fragment, so `steps[0]` counts the steps since the last merge.
         if self._loss_rules.kl_weight and not self.steps[0]:
             self._update_reference()
         if not part.chosen:
@@ -110,6 +116,7 @@ class RlLoop(FittedLoop):
         return StepResult(loss, num_tokens, processed_tokens=processed_tokens)
 
     def _begin_update(self, part: Part) -> None:
+        """Sets the learning rate of the next update, by the two rules above."""
         self.follow(self.cursor)
         self._begin_step()
         if self._scales_rate and part.share_size:

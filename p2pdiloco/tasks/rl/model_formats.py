@@ -1,4 +1,9 @@
-"""The formats that use a model's special tokens and chat template."""
+"""The formats that use a model's special tokens and chat template.
+
+A format turns an environment's text into tokens, and the model's answer into text (formats.py).
+`rl.format` names one of three. "chat" applies the chat template, "text" joins plain text, and
+"line" is like "text", except that a line break also ends an answer.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

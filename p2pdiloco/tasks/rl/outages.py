@@ -2,11 +2,12 @@
 
 A `CircuitBreaker` limits the time that one process spends on failing calls.
 
-Each node counts its own *tries*. A try has failed once a step's worth of trajectories in a row have
-had no reward. The node then pauses, twice as long each time, and the others go on without it.
+`Tries` counts a node's failed *tries*. A try has failed once a step's worth of trajectories in a
+row have had no reward. The node then pauses, twice as long each time, and the others go on without
+it. Until its next reward, the node has an *outage*.
 
-The owner's peer collects the members' outages. It gives up once all members have failed another try
-after the run's patience was spent, so a shorter outage never ends a run.
+`OutageWatch` runs on the owner's peer. Once all members have an outage, it waits for a time, the
+run's *patience*. It gives the run up only if each member then fails one more try.
 """
 
 from collections.abc import Hashable, Mapping
@@ -22,11 +23,11 @@ from p2pdiloco.protocol.ids import Count, PeerId
 TRY_GROUPS_MIN = 4
 """A try has at least this many groups, so that a few bad rows cannot fail one of a small step."""
 FAILED_DRAWS_MAX = 4
-"""A dispatcher makes room for another after more draws without a reward. Its own worker may have
-got too few of their turns to fail a try."""
+"""A dispatcher steps aside after more than this many draws, or sets of a step's tasks, without a
+reward. That needs its own count, since its worker may get too few of their turns to fail a try."""
 PAUSE_S = 3.0
 PAUSE_MAX_S = 1800.0
-"""A node's first and longest pause. A dead reward then costs a night about two dozen steps."""
+"""A node's first and longest pause. A night with a broken reward then has about two dozen tries."""
 TRIES_MIN = 3
 """A run is not given up before each member has failed this many tries in a row."""
 PATIENCE_MIN_S = 300.0
@@ -37,12 +38,12 @@ REASON_CHARS_MAX = 800
 """The longest reason. It fits a file's name, a function's name and an exception."""
 
 TIMEOUTS_MAX = 3
-"""All calls are refused once this many timeouts are lost. One task alone cannot lose as many."""
+"""All calls are refused once failed calls have taken the time of this many timeouts. One task alone
+cannot reach that, because of `TASK_TIMEOUTS_MAX`."""
 TASK_TIMEOUTS_MAX = 2
-"""A task's calls are refused once it has lost this many timeouts. The first may be the fault of a
-single answer."""
+"""The same limit for the calls of one task. The first timeout may be due to a single answer."""
 PAUSE_TIMEOUTS = 2
-"""The length of a breaker's pause. Code that keeps hanging then takes a third of the time."""
+"""A breaker's pause, in timeouts. Code that keeps hanging then takes a third of the time."""
 TASKS_MAX = 256
 """The most tasks whose failures are remembered. A step or an evaluation rarely has more."""
 
@@ -126,7 +127,7 @@ class OutageWatch:
         self._sound_at = now
         """When there was last a merge, or a member without an outage, or no member."""
         self._num_tries: dict[PeerId, int] = {}
-        """Each member's tries when the patience was spent, or when it came after that."""
+        """Each member's failed tries when the patience ran out, or when it joined after that."""
 
     def verdict(
         self, reports: Mapping[PeerId, Report], tokens_merged: int, now: float
@@ -151,7 +152,8 @@ class OutageWatch:
         if self._owners_invite in by_invite:
             return Verdict(by_invite[self._owners_invite].reason, needs_confirmation=False)
         needs_confirmation = len(by_invite) == 1
-        if needs_confirmation:  # A liar must not keep the owner's machine busy with that.
+        if needs_confirmation:
+            # The next verdict is put off, so that a liar cannot keep the owner's machine testing.
             self._sound_at = now + PATIENCE_MAX_S
             self._num_tries = {}
         return Verdict(outages[min(outages)].reason, needs_confirmation)

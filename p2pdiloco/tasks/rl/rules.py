@@ -1,6 +1,7 @@
 """Derives the rules of an RL step from the run spec.
 
-All nodes derive the same rules, so the rules are never sent.
+Step s generates episodes with version s of the model. Its rules, a `RolloutConfig`, name its tasks,
+sampling, text format and limits. All nodes derive the same rules, so the rules are never sent.
 """
 
 from collections.abc import Callable
@@ -93,8 +94,12 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
 
 
 def step_of(rules: RolloutConfig, draw: int = 0, growth: int = 1) -> Step:
-    """Describes a draw of the step for placement. A task that cannot begin, as for lack of room for
-    an answer, counts as the maximum length, so that placement drops it."""
+    """Returns the prompt lengths of a step's tasks, by which the dispatcher places their turns.
+
+    `draw` numbers the set of tasks, since a set without any reward is replaced by another. `growth`
+    multiplies their number. A task that cannot begin, as for lack of room for an answer, counts as
+    the maximum length, so that placement drops it.
+    """
     tasks = rules.tasks
     prompt_tokens = []
     failures = []

@@ -37,7 +37,7 @@ class Scored:
 
 
 def score_conversations(task: Task, conversations: Sequence[Conversation]) -> Scored:
-    """Scores conversations that have ended. Those that have failed are kept from the task."""
+    """Scores conversations that have ended. Failed ones are not passed to the task."""
     ended = [(each.episode, each.dialogue) for each in conversations if each.episode]
     if not isinstance(task, GroupScoredTask):
         return Scored([episode for episode, _ in ended])

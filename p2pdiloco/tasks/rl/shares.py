@@ -1,9 +1,11 @@
 """A learner's queue of shares. A share is the learner's portion of one step's episodes.
 
 A share of step s waits for model version s, and is dropped after version s + `lag_max`. Each share
-is split into H parts, one for each inner step, even if it is empty or all its rewards are equal. A
-swarm without a learning signal would otherwise never reach its next merge. In a step that has
-grown (`dispatch/step_size.py`), a part has that many minibatches, so that an update keeps its size.
+is split into H *parts*, one for each inner step, even if it is empty or all its rewards are equal.
+A swarm without a learning signal would otherwise never reach its next merge.
+
+The dispatcher may make a step several times as large as the smallest one. That factor is the step's
+*growth*. A part then has that many minibatches, so that an update keeps its size.
 
 Only the tokens of episodes with a reward count as progress. A share without any counts as a single
 token, because a round needs tokens, and the step's rewards may all have been lost on their way.
@@ -61,6 +63,7 @@ class Part:
     """The episodes of one inner step."""
 
     chosen: Sequence[Weighted]
+    """The episodes to train on, with their advantages."""
     alike: Sequence[Episode]
     """Episodes of groups with equal rewards, and failed ones, which yield no gradient."""
     share_size: int = 0
@@ -211,7 +214,8 @@ class Shares:
 
     def take_ended(self) -> list[ShareResult]:
         """Returns the results of the non-empty shares that ended since the last call."""
-        # `add` must not do this, since a share may arrive just before the revert to its version.
+        # Stale shares are dropped here and not in `add`, since a share that looks stale may arrive
+        # just before a rollback to its version.
         self._drop_old()
         ended = self._ended
         self._ended = []
@@ -235,11 +239,13 @@ class Shares:
     def _split(self, share: _Share, version: int) -> Iterator[Part]:
         selection = select(self._groups(share), version, self._lag_max, self._variant)
         is_lost = bool(share.episodes) and all(episode.has_failed for episode in share.episodes)
-        for first in range(self._inner_steps):
-            stride = slice(first, None, self._inner_steps)
-            ends = (len(selection.chosen) * n // self._inner_steps for n in (first, first + 1))
-            chosen = selection.chosen[slice(*ends) if self._keeps_groups else stride]
-            num_tokens_min = 1 if is_lost and first == 0 else 0
+        for index in range(self._inner_steps):
+            # The episodes are ordered by group, so a stride mixes the groups and a span keeps them.
+            stride = slice(index, None, self._inner_steps)
+            start = len(selection.chosen) * index // self._inner_steps
+            end = len(selection.chosen) * (index + 1) // self._inner_steps
+            chosen = selection.chosen[start:end] if self._keeps_groups else selection.chosen[stride]
+            num_tokens_min = 1 if is_lost and index == 0 else 0
             yield Part(
                 chosen, selection.alike[stride], len(share.episodes), num_tokens_min, share.growth
             )

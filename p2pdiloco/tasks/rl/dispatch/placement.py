@@ -1,14 +1,17 @@
 """Decides which worker generates each turn of one step's rollouts.
 
-The dispatcher hands out the turns of a step (turns.py), and takes each trajectory through these
-stages:
+A *trajectory* is one attempt at a task, and the attempts at the same task form a *group*. In each
+*turn*, a worker generates one answer, and the environment acts on it. The dispatcher hands out the
+turns of a step, and takes each trajectory through these stages:
 
     WAITING --Place--> GENERATING --TurnFinished--> ACTING --TurnReady--> WAITING (next turn)
                                                        \\--TrajectoryEnded--> ENDED
     GENERATING, ACTING --failed, lost, too late--> WAITING (same turn); GIVEN_UP after `TRIES_MAX`
     any of them --beyond a limit, the step's time is up--> GIVEN_UP
 
-Each worker's engine is a `Replica`, and a trajectory moves to another one only between two turns.
+A `Replica` is the dispatcher's model of one worker's engine, and its *window* limits how many
+trajectories are active there. A trajectory's *home* is the replica of its latest turn, whose cache
+may have its history. It moves to another replica only between two turns.
 There are two forms of placement.
 
 The form "war" is WAR (arXiv 2607.17299). Below a threshold of requests, a new trajectory goes to
@@ -23,10 +26,10 @@ Nothing is placed before all workers have reported, or else the first would get 
 A worker that is still installing the step's weights takes part in that first decision. Its turns
 are reserved while the other workers begin theirs, and are reassigned if it takes too long.
 
-No state needs to survive a dispatcher. A successor that takes over in mid-step first asks
-the workers what they hold, and resumes each trajectory from its furthest known turn. Trajectories
-that nobody holds start again (turns.py). A turn counts only if it is ahead of the known progress,
-whoever delivers it, so no turn counts twice.
+No state needs to survive a dispatcher. A successor that takes over in mid-step first asks the
+workers which results they still *hold*, and resumes each trajectory from its furthest known turn.
+Trajectories that nobody holds start again (turns.py). A turn counts only if it is ahead of the
+known progress, whoever delivers it, so no turn counts twice.
 """
 
 import math
@@ -151,12 +154,12 @@ class Placement:
         """Replicas that lack the step's weights. Turns placed there are only reserved."""
         self._reserved_until = math.inf
         """The end of the reservations, which is set when the first worker has the weights."""
-        self._ends = now + rules.step_s_max
-        self._reviewed = -math.inf
+        self._step_deadline = now + rules.step_s_max
+        self._reviewed_at = -math.inf
         """When all waiting turns were last reconsidered."""
-        self._new_replicas: set[PeerId] = set()
+        self._changed_replicas: set[PeerId] = set()
         """Replicas whose load has changed since the last placement."""
-        self._new_waiting: set[int] = set()
+        self._newly_waiting: set[int] = set()
         """Trajectories that have started waiting since then."""
 
     @property
@@ -174,8 +177,8 @@ class Placement:
         if self._unreported:
             deadlines.append(self._collect_until)
         elif self._replicas and any(t.stage is TrajectoryStage.WAITING for t in self.trajectories):
-            deadlines.append(self._reviewed + REVIEW_S)
-        return min([self._ends, *deadlines])
+            deadlines.append(self._reviewed_at + REVIEW_S)
+        return min([self._step_deadline, *deadlines])
 
     def waits_for_install(self, worker: PeerId) -> bool:
         """Returns whether the worker is still expected to install the step's weights."""
@@ -232,7 +235,7 @@ class Placement:
             self._replicas[event.worker] = replica
         replica.reported(event.load, event.rtt_s)
         self._unreported.discard(event.worker)
-        self._new_replicas.add(event.worker)
+        self._changed_replicas.add(event.worker)
         self._reserved_until = min(self._reserved_until, now + self._rules.install_wait_s)
         if event.worker in self._installing:
             self._installing.remove(event.worker)
@@ -263,7 +266,7 @@ class Placement:
         )
         if replica is not None and trajectory.worker == event.worker:
             replica.finished(self._need(trajectory), event.num_reused, self._num_wanted(replica))
-            self._new_replicas.add(event.worker)
+            self._changed_replicas.add(event.worker)
 
     def _turn_failed(self, event: TurnFailed, now: float) -> Iterator[Action]:
         trajectory = self._trajectory(event.turn)
@@ -281,8 +284,8 @@ class Placement:
         if trajectory is None or not self._is_plausible(held, trajectory):
             return
         if not trajectory.is_behind(held.turn.turn, held.holding):
-            is_mine = worker in (trajectory.worker, trajectory.home)
-            if worker is not None and not is_mine and held.holding is not Holding.ENDED:
+            is_its_worker = worker in (trajectory.worker, trajectory.home)
+            if worker is not None and not is_its_worker and held.holding is not Holding.ENDED:
                 yield Withdraw(worker, held.turn, "the trajectory continued elsewhere")
             return
         if trajectory.worker is not None and worker not in (None, trajectory.worker):
@@ -302,30 +305,30 @@ class Placement:
     ) -> Iterator[Action]:
         """Moves the trajectory to the turn and stage of `held`."""
         turn = held.turn.turn
-        before = trajectory.turn
+        known_turn = trajectory.turn
         holding = held.holding
-        if turn > before:
+        if turn > known_turn:
             trajectory.tries = 0
         trajectory.turn = turn
         if holding in (Holding.READY, Holding.ENDED):
-            self._leave(trajectory, now)
+            self._deactivate(trajectory, now)
         if holding is Holding.ENDED:
             trajectory.stage = TrajectoryStage.ENDED
             self.expectations.trajectory_ended(trajectory.group, turn + 1)
             self._forget(trajectory)
             return
-        if turn == before + 1 and holding is Holding.READY:
+        if turn == known_turn + 1 and holding is Holding.READY:
             length = min(held.num_tokens, self._rules.tokens_max)
             self.expectations.grew(max(0, length - trajectory.prompt_tokens))
         trajectory.num_tokens = held.num_tokens
         # While the environment acts, the reported length includes the answer. It replaces the
         # prompt's length only if the turn is new to us.
-        if holding is not Holding.ACTING or turn > before:
+        if holding is not Holding.ACTING or turn > known_turn:
             trajectory.prompt_tokens = held.num_tokens
         if holding is Holding.READY:
             trajectory.stage = TrajectoryStage.WAITING
             trajectory.since = now
-            self._new_waiting.add(trajectory.id)
+            self._newly_waiting.add(trajectory.id)
             if worker in self._replicas:
                 self._set_home(trajectory, worker)
                 self._replicas[worker].holds(self._need(trajectory))
@@ -337,8 +340,9 @@ class Placement:
     def _begin(self, trajectory: Trajectory, worker: PeerId, generating: bool, now: float) -> None:
         """Records that the turn is in progress at this worker."""
         if trajectory.worker != worker:
-            trajectory.tries += generating
-            self._leave(trajectory, now)
+            if generating:
+                trajectory.tries += 1
+            self._deactivate(trajectory, now)
             if worker in self._replicas:
                 need = self._need(trajectory)
                 self._replicas[worker].adopt(need, now, generating=generating)
@@ -367,7 +371,7 @@ class Placement:
             for worker in sorted(self._installing):
                 yield from self._worker_lost(worker, "it lacks the step's weights", now)
         for trajectory in self.trajectories:
-            if now >= self._ends and trajectory.is_open:
+            if now >= self._step_deadline and trajectory.is_open:
                 yield from self._give_up(trajectory, "the step's time is up", now)
             elif trajectory.deadline is not None and now >= trajectory.deadline:
                 waited = now - trajectory.since
@@ -379,11 +383,11 @@ class Placement:
 
     def _requeue(self, trajectory: Trajectory, reason: str, now: float) -> Iterator[Action]:
         """Requeues the turn, or gives up after `TRIES_MAX`."""
-        self._leave(trajectory, now)
+        self._deactivate(trajectory, now)
         trajectory.num_tokens = trajectory.prompt_tokens
         trajectory.stage = TrajectoryStage.WAITING
         trajectory.since = now
-        self._new_waiting.add(trajectory.id)
+        self._newly_waiting.add(trajectory.id)
         self._set_home(trajectory, None)
         trajectory.computed = 0
         if trajectory.tries >= TRIES_MAX:
@@ -393,17 +397,17 @@ class Placement:
     def _give_up(self, trajectory: Trajectory, reason: str, now: float) -> Iterator[Action]:
         if trajectory.worker is not None:
             yield Withdraw(trajectory.worker, turn_id(self.step, trajectory), reason)
-        self._leave(trajectory, now)
+        self._deactivate(trajectory, now)
         trajectory.stage = TrajectoryStage.GIVEN_UP
         self._forget(trajectory)
         yield GiveUp(trajectory.id, reason)
 
-    def _leave(self, trajectory: Trajectory, now: float) -> None:
+    def _deactivate(self, trajectory: Trajectory, now: float) -> None:
         """Records that the trajectory is no longer active at its worker."""
         replica = self._replicas.get(trajectory.worker) if trajectory.worker else None
         if replica is not None:
             replica.left(trajectory.id, now)
-            self._new_replicas.add(replica.name)
+            self._changed_replicas.add(replica.name)
         trajectory.worker = None
         trajectory.deadline = None
 
@@ -424,19 +428,19 @@ class Placement:
         waiting = [t for t in self.trajectories if t.stage is TrajectoryStage.WAITING]
         if not waiting or not self._replicas:
             return
-        if now >= self._reviewed + REVIEW_S:
-            self._reviewed = now
-            self._new_replicas.update(self._replicas)
+        if now >= self._reviewed_at + REVIEW_S:
+            self._reviewed_at = now
+            self._changed_replicas.update(self._replicas)
         generating = sum(replica.num_generating for replica in self._replicas.values())
         requests = (len(waiting) + generating) / len(self._replicas)
         if self._rules.form == "war" and requests < self._rules.threshold:
-            yield from self._sticky(waiting, now)
+            yield from self._place_sticky(waiting, now)
         else:
-            yield from self._scored(waiting, now)
-        self._new_replicas.clear()
-        self._new_waiting.clear()
+            yield from self._place_by_score(waiting, now)
+        self._changed_replicas.clear()
+        self._newly_waiting.clear()
 
-    def _sticky(self, waiting: Sequence[Trajectory], now: float) -> Iterator[Action]:
+    def _place_sticky(self, waiting: Sequence[Trajectory], now: float) -> Iterator[Action]:
         """Places each turn on its previous replica, or else on the least loaded."""
         for trajectory in sorted(waiting, key=lambda t: (t.since, t.id)):
             # No replica has the empty name, so a trajectory without a home finds none.
@@ -446,7 +450,7 @@ class Placement:
             if replica.num_generating < QUEUED_PER_ROW * replica.load.num_rows:
                 yield from self._place(trajectory, replica, now)
 
-    def _scored(self, waiting: Sequence[Trajectory], now: float) -> Iterator[Action]:
+    def _place_by_score(self, waiting: Sequence[Trajectory], now: float) -> Iterator[Action]:
         """Places the best pairs of turn and replica while slots are free."""
         replicas = [replica for _name, replica in sorted(self._replicas.items())]
         form: Form = War()
@@ -456,9 +460,9 @@ class Placement:
         new = [
             index
             for index, queue in enumerate(queues)
-            if queue[0].need.trajectory in self._new_waiting
+            if queue[0].need.trajectory in self._newly_waiting
         ]
-        for candidate, replica in pairs(queues, replicas, form, new, self._new_replicas):
+        for candidate, replica in pairs(queues, replicas, form, new, self._changed_replicas):
             yield from self._place(self.trajectories[candidate.need.trajectory], replica, now)
 
     def _queues(self, waiting: Sequence[Trajectory], now: float) -> list[deque[Candidate]]:

@@ -9,8 +9,10 @@ speed:
 
 The estimate covers all remaining turns, since a trajectory usually stays on its replica.
 
-Each row of the engine generates one sequence at a time, and a window limits how many trajectories
-are active (`concurrency.py`).
+The trajectories of a *group* are attempts at one task, and share their prompt. A trajectory is
+*active* here while its turn is generated or its environment acts. It stays a *resident*, with this
+replica as its *home*, until it moves or ends. Each *row* of the engine generates one sequence at a
+time, and the *window* limits how many trajectories are active (`concurrency.py`).
 """
 
 import math
@@ -126,10 +128,7 @@ class _Active:
 
 
 class Replica:
-    """The estimated state of one worker's engine.
-
-    A trajectory counts as active while its turn is being generated, or its environment is acting.
-    """
+    """The estimated state of one worker's engine."""
 
     def __init__(self, name: PeerId, load: Load, rtt_s: float) -> None:
         self.name = name
@@ -149,7 +148,7 @@ class Replica:
         self._own_tokens = 0.0
         self._later_tokens = 0.0
         """This and `_own_tokens` are the sums of those values of `Need` over the active turns."""
-        self._groups: Counter[int] = Counter()
+        self._num_active_by_group: Counter[int] = Counter()
         """Active trajectories of each group that has any."""
         self._group_tokens = 0
         """The total length of those groups' prompts."""
@@ -195,14 +194,16 @@ class Replica:
             return True
         if self.load.row_tokens and self.num_generating >= self.load.num_rows:
             return False  # A further row would take the room of the prefixes.
-        more = need.own_tokens + (0 if self._groups[need.group] else need.group_tokens)
+        more = need.own_tokens + (0 if self._num_active_by_group[need.group] else need.group_tokens)
         if not is_home:
             more += self._later_tokens + need.later_tokens
         return not self._active or self.use + more / self.load.cache_tokens <= 1.0
 
     def num_residents_beside(self, need: Need) -> int:
         """Returns the number of residents other than the turn's own trajectory."""
-        return len(self.residents) - (need.trajectory in self.residents)
+        if need.trajectory in self.residents:
+            return len(self.residents) - 1
+        return len(self.residents)
 
     def hit(self, need: Need) -> float:
         """Returns the share of the turn's prompt that is cached here."""
@@ -244,7 +245,7 @@ class Replica:
         self._keep(need)
 
     def holds(self, need: Need) -> None:
-        """Records a history that the worker reports as held."""
+        """Records that the worker has this trajectory's history, between two of its turns."""
         self._keep(need)
         self.residents.add(need.trajectory)
 
@@ -275,12 +276,13 @@ class Replica:
             return
         self._update_row_lengths()
         group = active.need.group
-        self.num_generating -= active.generating
+        if active.generating:
+            self.num_generating -= 1
         self._own_tokens -= active.need.own_tokens
         self._later_tokens -= active.need.later_tokens
-        self._groups[group] -= 1
-        if not self._groups[group]:
-            del self._groups[group]
+        self._num_active_by_group[group] -= 1
+        if not self._num_active_by_group[group]:
+            del self._num_active_by_group[group]
             self._group_tokens -= active.need.group_tokens
         took_s = now - active.since
         before_s = self.cycle_s or took_s
@@ -293,18 +295,22 @@ class Replica:
         return self._token_s[batch]
 
     def _keep(self, need: Need) -> None:
-        """Records that the prompt is cached. Only a worker that reports `row_tokens` parks it."""
+        """Records that the turn's prompt is cached.
+
+        It also counts as kept in a row, but only if the worker reports `row_tokens`.
+        """
         length = max(self._row_length, need.row_length)
         num_rows = self._num_rows_of(length) if self.load.row_tokens else 0
         self.memory.keep(need, self.load.cache_tokens, num_rows)
 
     def _enter(self, need: Need, active: _Active) -> None:
-        if not self._groups[need.group]:
+        if not self._num_active_by_group[need.group]:
             self._group_tokens += need.group_tokens
-        self._groups[need.group] += 1
+        self._num_active_by_group[need.group] += 1
         self._own_tokens += need.own_tokens
         self._later_tokens += need.later_tokens
-        self.num_generating += active.generating
+        if active.generating:
+            self.num_generating += 1
         self._active[need.trajectory] = active
         self.residents.add(need.trajectory)
         self._update_row_lengths()
@@ -345,7 +351,10 @@ class Replica:
 
 
 def pass_s(table: Sequence[tuple[int, float]], batch: int) -> float:
-    """Reads `Load.token_s`: linearly within it, and in proportion to the batch size beyond it."""
+    """Returns the seconds of a decoding pass, from a table of (batch size, seconds).
+
+    The time is interpolated within the table, and proportional to the batch size beyond it.
+    """
     below = max((cell for cell in table if cell[0] <= batch), default=table[0])
     above = min((cell for cell in table if cell[0] >= batch), default=table[-1])
     if below[0] >= above[0]:

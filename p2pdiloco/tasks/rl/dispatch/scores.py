@@ -1,5 +1,8 @@
 """Matches waiting turns to replicas with free slots.
 
+A *replica* is the dispatcher's model of one worker. A trajectory's *home* is the replica of its
+latest turn, and a replica's *residents* are the trajectories whose home it is.
+
 `pairs` repeatedly takes the pair of turn and replica that ranks highest. A `Form` supplies the
 ranking: `War` follows a paper, and `Swarm` is ours, for replicas of different speeds.
 
@@ -56,6 +59,9 @@ pass over the pairs. This bounds the cost of a decision."""
 
 type Order = Literal["short first", "long first", "by use"]
 type Key = tuple[float, ...]
+type _Entry = tuple[Key, int, int]
+"""A ranked pair: its rank, the replica's free slots, and the negated index of its queue. Of equal
+ranks, the replica with more room thus wins, and then the earlier queue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,12 +132,13 @@ class Swarm:
         cached = replica.memory.num_cached(need)
         history = need.num_tokens - need.group_tokens
         is_cached = cached > need.group_tokens + history / 2
-        # This is 0 for a new trajectory, 1 if most of its history is cached here, and else 0.5.
-        resumes = 0.5 * (history > 0) * (1 + is_cached)
+        history_rank = 0.0
+        if history > 0:
+            history_rank = 1.0 if is_cached else 0.5
         is_pressed = self.order == "by use" and replica.use > USE_PRESSED
         prefers_short = is_pressed or self.order == "short first"
         turns_left = -need.turns_left if prefers_short else need.turns_left
-        return candidate.overdue_s, resumes, turns_left, cached / need.num_tokens
+        return candidate.overdue_s, history_rank, turns_left, cached / need.num_tokens
 
     def fits(self, candidate: Candidate, replica: Replica) -> bool:
         return replica.fits(candidate.need, is_home=candidate.home == replica.name)
@@ -233,22 +240,22 @@ class _Ranking:
         self._form = form
         self._refused: dict[bool, set[int]] = {True: set(), False: set()}
         """The refused queues, keyed by `Candidate.is_new`."""
-        self._ranked: list[tuple[Key, int, int]] = []
-        """(rank, free slots, -queue), ascending: ties go to more room, then to the first queue."""
+        self._ranked: list[_Entry] = []
+        """The pairs in ascending order, so that the best is last."""
         self.rank()
 
     @property
-    def best(self) -> tuple[Key, int, int] | None:
+    def best(self) -> _Entry | None:
         """The best pair's entry, or None if there is none."""
         # Placements on other replicas may have emptied a queue since it was ranked here.
-        while self._ranked and not self._queues[-self._ranked[-1][2]]:
+        while self._ranked and not self.queue:
             self._ranked.pop()
         return self._ranked[-1] if self._ranked else None
 
     @property
     def queue(self) -> deque[Candidate]:
         """The queue of the best pair."""
-        return self._queues[-self._ranked[-1][2]]
+        return self._queues[_queue_index(self._ranked[-1])]
 
     @property
     def refused(self) -> set[int]:
@@ -273,11 +280,15 @@ class _Ranking:
     def refuse(self) -> None:
         """Drops the best pair, and after `REFUSALS_MAX` all of its kind (new or resumed)."""
         is_new = self.queue[0].is_new
-        self._refused[is_new].add(-self._ranked.pop()[2])
+        self._refused[is_new].add(_queue_index(self._ranked.pop()))
         if len(self._refused[is_new]) >= REFUSALS_MAX:
             self._indexes = [i for i in self._indexes if not self._is_of(i, is_new)]
-            self._ranked = [r for r in self._ranked if not self._is_of(-r[2], is_new)]
+            self._ranked = [r for r in self._ranked if not self._is_of(_queue_index(r), is_new)]
 
     def _is_of(self, index: int, is_new: bool) -> bool:
         queue = self._queues[index]
         return bool(queue) and queue[0].is_new is is_new
+
+
+def _queue_index(entry: _Entry) -> int:
+    return -entry[2]

@@ -1,11 +1,13 @@
 """Assigns a step's groups to learners, and decides when to resend a share.
 
-Each group goes to the learner that would finish it first, so shares follow speed. Groups with equal
-rewards have no gradient and take no time, but their tokens count in a contribution's weight. They
-are therefore dealt apart from the others, in the same proportions.
+A *group* is all episodes of one task, and a *share* is the groups that a learner gets in one
+message. Each group goes to the learner that would finish it first, so shares follow speed.
 
-A newcomer gets one group, by which it measures its speed. A member without groups gets an empty
-share, because the swarm waits for its steps.
+Groups with equal rewards have no gradient and take no time, but their tokens count in a
+contribution's weight. They are therefore dealt apart from the others, in the same proportions.
+
+A *newcomer*, whose speed is unknown, gets one group to measure it. A member without groups gets an
+empty share, because the swarm waits for its steps.
 
 Groups that a member has accepted are reassigned only if it has not trained on them, and has been
 gone for `ORPHANED_S` or is far overdue. Groups that it has not accepted are reassigned as soon as
@@ -102,6 +104,7 @@ class _Member:
     taken_at: float
     """When it accepted its latest share."""
     refuses: bool = False
+    """Whether it gets no further groups, because it is unreachable, accepts none or is overdue."""
     steps: int = 0
     speed: float = 0.0
     pending: set[int] = field(default_factory=set)
@@ -165,10 +168,12 @@ class ShareAssignment:
         It is None while no speed is known. A newcomer's share does not count, nor does a round wait
         for it.
         """
-        timed = [each for each in self._members.values() if each.speed and each.groups]
-        if self.num_waiting or not timed:
+        of_known_speed = [each for each in self._members.values() if each.speed and each.groups]
+        if self.num_waiting or not of_known_speed:
             return None
-        return LATE_SLACK_S + max(each.taken_at + LATE * self._expected_s(each) for each in timed)
+        return LATE_SLACK_S + max(
+            each.taken_at + LATE * self._expected_s(each) for each in of_known_speed
+        )
 
     def handle(self, event: Event, now: float) -> list[SendShare]:
         match event:
@@ -197,8 +202,9 @@ class ShareAssignment:
         member = self._members.get(peer)
         if member is None:
             taken = self._taken_before.get(peer)
-            is_in = taken is not None or not self._has_assigned or learner.trains
-            member = _Member(learner.life, now, now, now, needs_share=taken is None and is_in)
+            # A member that appears after the first deal needs a share only if the swarm awaits it.
+            takes_part = not self._has_assigned or learner.trains
+            member = _Member(learner.life, now, now, now, needs_share=taken is None and takes_part)
             member.refuses = member.needs_share and peer in self._unreachable
             member.shares = [] if taken is None else [taken]
             self._members[peer] = member
@@ -228,12 +234,14 @@ class ShareAssignment:
     def _is_overdue(self, member: _Member, now: float) -> bool:
         """Returns whether the member is far slower than it was when the step was dealt.
 
-        The only member that could take its groups is never overdue.
+        A member is never overdue if no other could take its groups.
         """
         others = (each for each in self._members.values() if each is not member)
-        has_heir = any(each.speed and not each.refuses and each.seen_at == now for each in others)
+        has_substitute = any(
+            each.speed and not each.refuses and each.seen_at == now for each in others
+        )
         is_done = member.steps >= self._inner_steps * len(member.shares)
-        if is_done or not (member.speed and has_heir):
+        if is_done or not (member.speed and has_substitute):
             return False
         return now - member.offered_at > REFUSING_S + PATIENCE * self._expected_s(member)
 
@@ -262,17 +270,18 @@ class ShareAssignment:
         def load(member: _Member) -> tuple[int, int]:
             return self._num_tokens(member, has_gradient=group.has_gradient), len(member.groups)
 
-        timed = [each for each in members if each.speed]
-        if not timed:
+        of_known_speed = [each for each in members if each.speed]
+        if not of_known_speed:
             return min(members, key=load)
 
         def cost(member: _Member) -> tuple[float, int, int]:
             held, num_groups = load(member)
             return max(SHORT_SHARE_S, (held + group.num_tokens) / member.speed), held, num_groups
 
-        best = min(timed, key=cost)
+        best = min(of_known_speed, key=cost)
         newcomers = (each for each in members if not (each.speed or each.groups))
-        # A step must not rest on newcomers alone.
+        # Newcomers get a group only once the best member has one, so that a step never depends on
+        # newcomers alone.
         return next(newcomers, best) if best.groups else best
 
     def _num_tokens(self, member: _Member, *, has_gradient: bool) -> int:

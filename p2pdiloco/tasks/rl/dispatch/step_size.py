@@ -1,11 +1,11 @@
 """Chooses the size of a step: its *growth*, a multiple of `RlSpec.num_groups_min`.
 
-A step ends with its longest answer, and rows stand empty while it waits for that. The step should
-therefore fill the workers' rows several times. Its minibatches multiply with it (`shares.py`), so
-an update keeps its size.
+A worker generates as many answers at once as it has *rows*. A step ends with its longest answer,
+and rows stand empty while it waits for that. The step should therefore fill the rows several times.
+A larger step has more minibatches (`shares.py`), so an update keeps its size.
 
-The dispatcher chooses alone. A larger step only has further tasks, and each share names its step's
-growth, so two dispatchers need not agree.
+Two dispatchers need not agree on the growth. A larger step only adds tasks to those of a smaller
+one, and a learner is told the growth together with its episodes.
 """
 
 from collections.abc import Collection

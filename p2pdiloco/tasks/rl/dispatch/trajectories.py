@@ -1,4 +1,8 @@
-"""Tracks a step's trajectories, and estimates their remaining length."""
+"""Tracks a step's trajectories for the dispatcher, and estimates their remaining length.
+
+A trajectory is one attempt at a task, in one or more turns. The attempts at the same task form a
+group. The estimates follow WAR (arXiv 2607.17299).
+"""
 
 from dataclasses import dataclass, field
 from enum import Enum
@@ -24,7 +28,7 @@ class TrajectoryStage(Enum):
     GIVEN_UP = "given up"
 
 
-_RANK = {
+_HOLDING_OF_STAGE = {
     TrajectoryStage.WAITING: Holding.READY,
     TrajectoryStage.GENERATING: Holding.GENERATING,
     TrajectoryStage.ACTING: Holding.ACTING,
@@ -66,7 +70,7 @@ class Trajectory:
         """Returns whether this turn and stage are ahead of the known progress."""
         if not self.is_open:
             return False
-        known = self.turn, _ORDER.index(_RANK[self.stage])
+        known = self.turn, _ORDER.index(_HOLDING_OF_STAGE[self.stage])
         return known < (turn, _ORDER.index(holding))
 
 

@@ -46,11 +46,11 @@ class Step:
     """The prompt length of each group."""
     group_size: int
     draw: int = 0
-    """Which of the step's draws of tasks this is (assignment.py)."""
+    """The number of this set of tasks. A step draws a further set if one brings no reward."""
     growth: int = 1
     """Its size, as a multiple of the smallest step (step_size.py)."""
     why_unplayable: str | None = None
-    """Why its last task cannot begin, if none of them can."""
+    """If none of its tasks can begin, the reason for the last one."""
 
     @property
     def num_trajectories(self) -> int:
@@ -79,7 +79,10 @@ class Holding(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A worker's current turn of a trajectory. `num_tokens` includes the prompt."""
+    """How far a trajectory has come at a worker, which keeps its latest result for the dispatcher.
+
+    `holding` is the stage of `turn`. `num_tokens` includes the prompt.
+    """
 
     turn: TurnId
     holding: Holding
