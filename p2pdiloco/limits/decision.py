@@ -27,7 +27,8 @@ class PauseState:
     is_paused: bool = False
     paused_until: float | None = None
     early_for: float | None = None
-    """The start of the allowed hours, if the user has resumed the node without waiting for it."""
+    """If the user has resumed the node outside its hours, the instant at which those next start.
+    The node may run until then."""
     ignores_battery: bool = False
     """Whether the node may run on battery, until the machine is next plugged in."""
     needed_bytes: int = 0
@@ -118,7 +119,10 @@ def resumed(limits: Limits, state: PauseState, situation: Situation) -> PauseSta
 
 
 def lapsed(state: PauseState, situation: Situation) -> PauseState:
-    """Returns the state without what has expired, which a clock set back could revive."""
+    """Returns the state without the pause and the overrides that have expired.
+
+    If they were kept, setting the clock back would revive them.
+    """
     if state.paused_until is not None and situation.now >= state.paused_until:
         state = replace(state, is_paused=False, paused_until=None)
     if state.early_for is not None and situation.now >= state.early_for:
@@ -132,8 +136,8 @@ def _manual_pause(limits: Limits, state: PauseState, situation: Situation) -> Pa
         return None
     if until is None:
         return Pause("asked", None, "Paused until you resume.")
-    goes_on = decide(limits, state, replace(situation, now=until, is_on_battery=False))
-    more = f", and then by its limit on {goes_on.cause}" if goes_on else ""
+    next_pause = decide(limits, state, replace(situation, now=until, is_on_battery=False))
+    more = f", and then by its limit on {next_pause.cause}" if next_pause else ""
     return Pause("asked", until, f"Paused until {situation.words(until)}{more}.")
 
 

@@ -44,7 +44,7 @@ class Hours:
     spans: tuple[tuple[int, int], ...]
     """The start and end of each span, in minutes after midnight.
 
-    The end is excluded, and differs.
+    The end is excluded. It is never equal to the start, and is smaller if the span passes midnight.
     """
 
     def __str__(self) -> str:
@@ -145,6 +145,7 @@ def _read_span(text: str) -> tuple[int, int]:
         raise UserError(f"{text} starts when it ends; to run all day, write none")
     could_be_pm = [bool(re.fullmatch(r"(?:[1-9]|1[0-2])(?:[:.][0-9]{2})?", each)) for each in ends]
     has_am_or_pm = any(each.rstrip(".").endswith("m") for each in ends)
+    # "9-5" may end at 5am or at 5pm, and "9-5pm" may start at 9am or at 9pm.
     if (all(could_be_pm) and end < start) or (any(could_be_pm) and has_am_or_pm):
         raise UserError(
             f"{text} can mean morning or evening; add am or pm to both times, or write them as "
@@ -164,7 +165,7 @@ def _read_clock(text: str) -> int | None:
     if minute > 59 or 60 * hour + minute > DAY_MINUTES or (half and not 1 <= hour <= 12):
         raise UserError(f"{text} is not a time of day")
     if half:
-        hour = hour % 12 + 12 * (half == "p")
+        hour = hour % 12 + (12 if half == "p" else 0)
     return (60 * hour + minute) % DAY_MINUTES
 
 

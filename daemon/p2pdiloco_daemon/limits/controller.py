@@ -114,9 +114,11 @@ class Controller:
         """Why the settings or the traffic count are not on disk, if that matters to the user."""
         self._obstacle: Pause | None = None
         self._changed = asyncio.Condition()
+        """Guards the state, and is notified after every poll and request."""
         self._take_power(self._read_power())
         self.status = self._status()
-        # A first start fails at an obstacle. After a pause or restart, nobody may be watching.
+        # A first start fails at once if it lacks disk, memory or its port. After a pause or a
+        # restart the user may be away, so the node waits for such an obstacle to go.
         self._waits_for_obstacles = is_restart or self.status.pause is not None
 
     @property
@@ -187,13 +189,13 @@ class Controller:
 
     def note_finished(self) -> None:
         """Records that the run is finished, unless the node has already left it."""
-        self._keep(replace(self.state.record, ended=self.state.record.ended or "finished"))
+        self._set_record(replace(self.state.record, ended=self.state.record.ended or "finished"))
 
     async def restart(self, why: str) -> None:
         """Has the node stop and start again, to go on with a run that had finished."""
         async with self._changed:
             if not self.has_left:
-                self._keep(replace(self.state.record, ended=None))
+                self._set_record(replace(self.state.record, ended=None))
             self._stop(why)
             await self._settle()
 
@@ -217,12 +219,12 @@ class Controller:
         async with self._changed:
             await self._settle()
         async with asyncio.TaskGroup() as tasks:
-            looking = tasks.create_task(self._keep_looking(), name="limits")
+            polling = tasks.create_task(self._poll_sensors(), name="limits")
             try:
                 yield
             finally:
-                async with self._changed:  # so that no write is under way
-                    looking.cancel()
+                async with self._changed:  # With the lock, no write is cancelled halfway.
+                    polling.cancel()
                     self._count_traffic()
                     await self._save(usage_every_s=0.0)
 
@@ -243,7 +245,7 @@ class Controller:
             after = after_request(before, action, fields, self._situation(), self._machine)
             if self._needs_restart(after.limits) and not self.must_stop:
                 await self._save_before_restart(after)
-            self._keep(after)
+            self._set_record(after)
             if action == "resume":
                 self.state.failed_start = None
                 if not self.status.pause:
@@ -271,7 +273,7 @@ class Controller:
             self._estimated_bytes = needed_bytes
             return True
 
-    async def _keep_looking(self) -> None:
+    async def _poll_sensors(self) -> None:
         while True:
             await asyncio.sleep(POLL_S)
             time.tzset()  # picks up a change of the time zone
@@ -289,7 +291,7 @@ class Controller:
         record = self.state.record
         situation = self._situation()
         # A timed pause or an override that has run out is dropped.
-        self._keep(replace(record, standing=lapsed(record.standing, situation)))
+        self._set_record(replace(record, standing=lapsed(record.standing, situation)))
         await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
         self._obstacle = await self._find_obstacle(situation)
         self.status = self._status(situation)  # a pause may have run out during the save
@@ -316,7 +318,7 @@ class Controller:
 
     def _needs_restart(self, limits: Limits) -> bool:
         """Whether these limits change the threads, memory or writes of a node that has started."""
-        return self._begun_with not in (None, _start_settings(limits))
+        return self._begun_with is not None and self._begun_with != _start_settings(limits)
 
     async def _save_before_restart(self, record: Record) -> None:
         """Saves the record, and refuses the change if that fails.
@@ -338,7 +340,7 @@ class Controller:
         control = control_of(self.state.record, situation or self._situation(), self.threads)
         return replace(control, pause=control.pause or self._obstacle, problem=self._problem)
 
-    def _keep(self, record: Record) -> None:
+    def _set_record(self, record: Record) -> None:
         """Makes `record` the current record, and marks it as unsaved if it has changed."""
         if record != self.state.record:
             self.state.record = record
@@ -347,7 +349,7 @@ class Controller:
     def _note_need(self, num_bytes: int) -> None:
         """Records the memory that the node needs, which pauses it while its limit is lower."""
         record = self.state.record
-        self._keep(replace(record, standing=replace(record.standing, needed_bytes=num_bytes)))
+        self._set_record(replace(record, standing=replace(record.standing, needed_bytes=num_bytes)))
 
     def _limit_link(self) -> None:
         if self._link:
