@@ -75,7 +75,7 @@ def held_out_rules(spec: RunSpec, task: Task | None, num_tasks: int) -> RolloutC
 def result_of(played: PlayedTasks, group_size: int) -> Played:
     """Scores the played tasks, which may take long. Raises UserError if too many tasks fail.
 
-    A task for which the code returns None does not count as failed, unless all are such.
+    Tasks whose reward is None do not count towards that limit, but one task must have a reward.
     """
     batches = list(_scored(played, group_size))
     rewarded = [each for batch in batches for each in batch.episodes if not each.has_failed]

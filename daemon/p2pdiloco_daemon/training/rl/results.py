@@ -2,6 +2,9 @@
 
     GET /v1/results/{step}/{count}   JSON: the shares from `step` on, and `count` episodes
 
+A *share* is the episodes that this member has trained on in one step, and is reported by its
+statistics. An *outage* says that the reward keeps failing on the member.
+
 The results are the member's own claims. The figures are only displayed, and `OutageWatch` says how
 far a reported outage is believed.
 """
@@ -118,9 +121,12 @@ def _is_possible(share: ShareProcessed) -> bool:
 
 def _transcript(episode: Episode, decode: Callable[[Sequence[int]], str]) -> workers.Episode:
     """Returns a shortened transcript of the episode's first turn and its last few."""
+    # The spans alternate between a prompt or reply, and the answer to it.
     edges = [0, *(edge for answer in episode.answers for edge in (answer.start, answer.end))]
     spans = list(pairwise(edges))
-    kept = spans[:2] + spans[2:][2 - PARTS_MAX :]
+    first_turn = spans[:2]
+    last_turns = spans[2:][-(PARTS_MAX - 2) :]
+    kept = first_turn + last_turns
     texts = [_shortened(decode(episode.tokens[start:end])) for start, end in kept]
     num_turns = len(episode.answers)
     numbers = [0, *range(num_turns - len(texts) // 2 + 1, num_turns)]
@@ -137,7 +143,9 @@ def _transcript(episode: Episode, decode: Callable[[Sequence[int]], str]) -> wor
 def _shortened(text: str) -> str:
     """Cuts a text, keeping more of its end, where a prompt's question and an answer's result
     are."""
-    head = PART_CHARACTERS_MAX // 3
     if len(text) <= PART_CHARACTERS_MAX:
         return text
-    return f"{text[:head]} […] {text[head + 5 - PART_CHARACTERS_MAX :]}"
+    gap = " […] "
+    head = PART_CHARACTERS_MAX // 3
+    tail = PART_CHARACTERS_MAX - head - len(gap)
+    return f"{text[:head]}{gap}{text[-tail:]}"

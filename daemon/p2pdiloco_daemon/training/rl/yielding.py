@@ -1,8 +1,11 @@
 """Makes merges yield to the rollout worker's answers, on a machine that lacks a core for each.
 
-With the default threads, that is only a machine of one core. Transfers, disk writes and the learner
-never pause, because the other members would take that for a slow link, a silent node or a stalled
-learner.
+The thread that computes merges pauses while the worker answers an API request. The core's
+*allowance* says how long it may pause without delaying a round. With the default threads, only a
+machine of one core needs this.
+
+Transfers, disk writes and the learner never pause, because the other members would take that for a
+slow link, a silent node or a stalled learner.
 """
 
 import asyncio
@@ -14,7 +17,7 @@ from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 
 RENEW_S = 0.2
-"""The interval at which the allowance is renewed. A new round leaves at least 3 s."""
+"""The interval at which the allowance is renewed. A new round needs no result within 3 s."""
 
 
 def are_cores_scarce(device: str, threads: int, num_processes: int, num_cores: int) -> bool:

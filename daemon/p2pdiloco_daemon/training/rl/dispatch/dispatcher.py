@@ -76,8 +76,9 @@ class Dispatcher:
     ) -> None:
         """Creates an idle dispatcher.
 
-        `step_of` builds a step from its version, draw and growth, and runs in a thread. `rules` are
-        the settings for placing turns on workers. `receiver` takes this node's own share.
+        `step_of` builds a step in a thread. It takes the version, the *draw* that numbers the set
+        of tasks, and the *growth* that multiplies their count. `rules` are the settings for placing
+        turns on workers. `receiver` takes this node's own share.
         """
         self._swarm = swarm
         self._worker_of = worker_of
@@ -120,7 +121,8 @@ class Dispatcher:
 
     def on_request(self, peer: PeerId) -> None:
         """Counts a rollout request from the elected dispatcher, which shows that it is active."""
-        self._num_requests += peer == self._swarm.dispatcher
+        if peer == self._swarm.dispatcher:
+            self._num_requests += 1
 
     async def run(self) -> None:
         while True:

@@ -1,7 +1,8 @@
 """Takes in the episodes that peers send: checks their shape, and offers them to the drafter.
 
-The dispatcher's worker thus drafts from all episodes of a step, and every other worker from its
-learner's share.
+The *drafter* speeds up this node's generation, by guessing its next tokens from earlier answers.
+The dispatcher's drafter thus sees all episodes of a step, and any other node's sees those that the
+node trains on.
 """
 
 import asyncio

@@ -1,10 +1,14 @@
 """Generates one step's episodes on the workers that `Placement` chooses.
 
+A *trajectory* is one attempt at a task, and the attempts at the same task form a *group*. Each
+*turn* adds one answer to a trajectory, and an *episode* is the record of its tokens.
+
 This runs on the step's dispatcher. `Placement` does no I/O: it takes events, and says which worker
 gets which turn. This module sends those requests, and polls the workers.
 
-The step begins with what the workers already hold (`takeover.py`). One task then owns the
-placement, and each placed turn runs as a task that ends by posting an event.
+The step begins by collecting any results that the workers have kept from an earlier dispatcher
+(`takeover.py`). One task then owns the placement, and each placed turn runs as a task that ends by
+posting an event.
 
 A peer's result counts only if it answers the request, extends `history` (the packed episode so far)
 and keeps to the run's limits. A worker whose result does not is suspended.
@@ -96,7 +100,7 @@ class StepRollout:
         self.finished: asyncio.Queue[tuple[int, list[bytes]]] = asyncio.Queue()
         """Each group's number and packed episodes, once. It is shut down after the last."""
         self.is_over = False
-        self._released: set[int] = set()
+        self._queued_groups: set[int] = set()
         self._rules = rules
         self._swarm = swarm
         self._worker_of = worker_of
@@ -123,7 +127,7 @@ class StepRollout:
         """
         async with asyncio.TaskGroup() as tasks:
             reports = await self._take_over(loads)
-            self._release()
+            self._queue_finished_groups()
             workers = [report.worker for report in reports]
             self._placement = Placement(self.step, self._rules, self._now(), ask=workers)
             for report in reports:
@@ -135,7 +139,7 @@ class StepRollout:
                 for child in self._children:
                     child.cancel()
         self.is_over = True
-        self._release()
+        self._queue_finished_groups()
         self.finished.shutdown()
         if self._given_up:
             self._swarm.note(
@@ -150,12 +154,12 @@ class StepRollout:
             counts = Counter(trajectory.stage for trajectory in self._placement.trajectories)
         return {stage.value: counts[stage] for stage in TrajectoryStage}
 
-    def _release(self) -> None:
+    def _queue_finished_groups(self) -> None:
         """Queues the groups that are complete, and at the end also those that lack episodes."""
         for group, episodes in self.buffer.ended().items():
             is_finished = self.is_over or len(episodes) == self.step.group_size
-            if is_finished and group not in self._released:
-                self._released.add(group)
+            if is_finished and group not in self._queued_groups:
+                self._queued_groups.add(group)
                 self.finished.put_nowait((group, episodes))
 
     async def _take_over(self, loads: Mapping[PeerId, WorkerLoad]) -> list[FirstReport]:
@@ -196,7 +200,7 @@ class StepRollout:
                 play.add_done_callback(partial(self._forget, (worker, turn)))
             case Withdraw(worker, turn, reason, is_overdue):
                 if is_overdue and self._is_at_work(worker):
-                    return
+                    return  # The request goes on, and its result counts if it comes first.
                 if pending := self._turns.get((worker, turn)):
                     pending.cancel()
                 if is_overdue:
@@ -377,7 +381,7 @@ class StepRollout:
             return
         self.buffer.take(result, worker)
         if result.is_ended:
-            self._release()
+            self._queue_finished_groups()
         answer = result.episode.answers[-1]
         self._reputation.gave(worker, answer.end - answer.start, answer.start, num_reused)
         self._inbox.put_nowait(TurnFinished(worker, turn, answer.end, num_reused))

@@ -36,7 +36,10 @@ class SwarmView:
 
     @property
     def dispatcher(self) -> PeerId | None:
-        """The dispatcher for our version, unless it is on another lineage or nobody trains."""
+        """The node that is elected to make the next version.
+
+        It is None if that node is on another lineage, or if nobody trains.
+        """
         chain = self._read.fragment(0).chain
         if not chain or self._read.progress().pauses_learner:
             return None
@@ -49,7 +52,8 @@ class SwarmView:
         return self._read.rounds().work_s
 
     def may_dispatch(self, peer: PeerId) -> bool:
-        """Returns whether the peer is elected in our current attempt, or in a nearby one."""
+        """Returns whether the peer is the elected one, or would be for a node whose election is
+        slightly ahead of ours or behind it."""
         chain = self._read.fragment(0).chain
         if not (chain and _may_share_lineage(self._read.member(peer), chain)):
             return False

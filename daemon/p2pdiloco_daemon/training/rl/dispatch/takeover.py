@@ -139,4 +139,5 @@ def _held(last: TurnId, result: Grown) -> Held:
 
 
 def _num_completed_turns(held: Held) -> int:
-    return held.turn.turn + (held.holding is Holding.ENDED)
+    """Turns count from 0, and the reported turn is itself complete only if it was the last."""
+    return held.turn.turn + 1 if held.holding is Holding.ENDED else held.turn.turn

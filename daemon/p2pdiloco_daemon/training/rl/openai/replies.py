@@ -1,4 +1,8 @@
-"""The response documents of OpenAI's API, whole or as the events of a stream."""
+"""The response documents of OpenAI's API, whole or as the events of a stream.
+
+A response has `n` *choices*, or answers, for each prompt. The worker sends a choice in *parts*:
+`Echoed` for a prompt that is sent back, and `Progressed` for generated tokens. `Finished` ends it.
+"""
 
 import json
 import secrets
@@ -50,7 +54,7 @@ class Reply(ABC):
             "seed": seed,
         }
         self._choices_per_prompt = body.n
-        self._usage_apart = bool(body.stream_options.get("include_usage"))
+        self._has_usage_chunk = bool(body.stream_options.get("include_usage"))
         self._parts: list[Part] = []
         """The parts of the open choice."""
         self._ended: list[tuple[list[Part], Finished]] = []
@@ -81,7 +85,7 @@ class Reply(ABC):
         self.add(event)
         if len(self._ended) < num_choices:
             return [chunk]
-        if self._usage_apart:
+        if self._has_usage_chunk:
             return [chunk, self._head | {"choices": [], "usage": self._usage()}]
         return [chunk | {"usage": self._usage()}]
 
@@ -100,6 +104,7 @@ class Reply(ABC):
     def _content(self, parts: Sequence[Part], end: Finished | None) -> JsonObject: ...
 
     def _usage(self) -> JsonObject:
+        # A prompt counts once for all its choices. A part's tokens take 4 bytes each.
         prompt = sum(end.prompt_tokens for _, end in self._ended[:: self._choices_per_prompt])
         answer = sum(
             len(part.tokens) // 4 for parts, _ in self._ended for part in _generated(parts)
@@ -147,7 +152,8 @@ class ChatReply(Reply):
         text = "".join(part.text for part in parts)
         calls = self._calls(end) if end else []
         message: JsonObject = {"content": text or (None if calls else "")}
-        if not (self._body.stream and self._parts):
+        is_later_chunk = self._body.stream and self._parts
+        if not is_later_chunk:
             message["role"] = "assistant"
         content: JsonObject = {"delta" if self._body.stream else "message": message}
         if calls:

@@ -3,6 +3,14 @@
 Its arguments are `CHANNEL_FD TRACE_FD MEMORY_MB`. It answers each line of JSON on the channel with
 one line. When its time is up or it crashes, it writes its stack to TRACE_FD and dies. The timer
 needs neither the GIL nor a living parent.
+
+A request's key "do" says what to do. An *attempt* is one trajectory in the code's environment.
+
+    load       imports the owner's file
+    describe   lists its rewards and tools
+    begin      starts an attempt, and returns its prompt
+    step       passes an answer to an attempt, and returns the reply
+    score      returns the rewards of a group of attempts, and ends them
 """
 
 import faulthandler
@@ -70,6 +78,7 @@ class Server:
                 return {"reply": self._attempts[number].opening(request.get("model_prompt"))}
             case {"do": "step", "number": number, "answer": answer}:
                 return self._attempts[number].step(**answer)
+        # The only other request is "score".
         group = [self._attempts.pop(number) for number in request["numbers"]]
         return score_group(self._code, group, request["completion_ids"])
 
@@ -78,6 +87,7 @@ class Server:
         return UserCode(self._module, self._script)
 
     def _failure(self, error: BaseException) -> Json:
+        """Describes an error by the owner's innermost line and outermost function in its trace."""
         frames = traceback.walk_tb(error.__traceback__)
         own = [(at.f_code, line) for at, line in frames if at.f_code.co_filename == self._path]
         line = own[-1][1] if own else None
@@ -127,6 +137,7 @@ def _describe(code: UserCode, module: ModuleType, script: Script) -> Json:
     tools = code.tools_of(environment)
     weighted = zip_longest(names, code.reward_weights, fillvalue=1.0)
     used = ", ".join(f"{name} times {w:g}" if w != 1 else f"{name}" for name, w in weighted)
+    # A function seems forgotten if nothing uses it, and it looks like a reward or like a tool.
     left_out = [
         name
         for name, each in vars(module).items()

@@ -66,9 +66,9 @@ def write_rows(
 ) -> Contents:
     """Writes the rows, and returns `contents` with their columns and counts.
 
-    The first `test_rows` are held out, or without any, a part of the rows. A task is never in both
-    the training and the held-out part. Without an environment, the prompt identifies a task. With
-    one, the whole row does.
+    Up to `HELD_OUT_MAX` of the `test_rows` are held out. If there are none, about a tenth of `rows`
+    is held out instead. A task is never in both the training and the held-out part. Without an
+    environment, the prompt identifies a task. With one, the whole row does.
     """
 
     def key_of(row: PromptRow) -> int:

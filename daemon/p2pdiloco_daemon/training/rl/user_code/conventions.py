@@ -1,5 +1,8 @@
 """Finds and calls a module's rewards, tools and environment by TRL's conventions.
 
+`UserCode` finds them in the module. An `Attempt` plays one trajectory, and `score_group` gives the
+attempts at one task their rewards.
+
 This runs inside the child process. All values are JSON, because they cross the channel to the
 parent.
 """
@@ -46,7 +49,7 @@ class UserCode:
             if callable(value) and not name.startswith("_")
             if getattr(value, "__module__", None) == module.__name__
         ]
-        own = list({id(value): value for value in own}.values())
+        own = list({id(value): value for value in own}.values())  # One may have several names.
         names = names | (_passed_in(script, names) if script else {})
         self.reward_funcs = _functions(names, "reward_funcs", list(filter(takes_completions, own)))
         self.reward_weights = _weights(names.get("reward_weights"), len(self.reward_funcs))

@@ -123,7 +123,7 @@ class OwnTask:
     """A task in the owner's code. It reads no file and starts no process before its first use.
 
     Seed s selects row s modulo the number of rows. `tell` receives the causes of failures, at a
-    limited rate. Each wait for the code takes place within `waiting()`.
+    limited rate. Each wait for the code is within `waiting()`, which frees the worker's device.
     """
 
     def __init__(
@@ -248,10 +248,12 @@ class _History:
 class _ReplyCache:
     """A thread-safe cache of the process's replies. Each wait for one is within `waiting()`.
 
-    Every turn replays its history in a new dialogue, and dialogues are abandoned without notice.
-    Replies are therefore cached by the digest of their history, and the process keeps the most
-    recently used attempts. A turn then costs one call. An attempt that was dropped is played again
-    from its start. Rewards are never cached, since they may be random.
+    To play a turn, a worker replays all earlier answers in a new dialogue, and abandons that
+    afterwards. Replies are therefore cached by the digest of their history.
+
+    An *attempt* is an environment that lives in the process, under a number. The most recently used
+    attempts are kept, so that a turn continues one and costs a single call. An attempt that was
+    dropped is played again from its start. Rewards are never cached, since they may be random.
     """
 
     def __init__(self, process: CodeProcess, attempts_max: int, waiting: Waiting) -> None:
@@ -265,6 +267,7 @@ class _ReplyCache:
         self._attempts: OrderedDict[bytes, int] = OrderedDict()
         """The numbers of the process's attempts, by the key of the history that each has seen."""
         self._dropped: list[int] = []
+        """The attempts that the next request tells the process to forget."""
         self._replies: OrderedDict[bytes, tuple[Reply, int]] = OrderedDict()
         self._num_bytes = 0
 
@@ -277,8 +280,8 @@ class _ReplyCache:
                 return self._replies[history.key][0]
             with _guarded(self._breaker, history.task):
                 number, reply = self._play(history, self._waiting)
-            self._keep(history.key, number)
-            if reply.reply is None:
+            self._keep_attempt(history.key, number)
+            if reply.reply is None:  # The code has brought a trajectory to its end, so it works.
                 self._breaker.rewarded(history.task)
             return reply
 
@@ -343,19 +346,19 @@ class _ReplyCache:
         own = {"number": number, "seed": history.key.hex(), "forget": dropped}
         reply = self._process.ask({**history.request, **own})
         if history.key not in self._replies:
-            self._remember(history.key, reply)
+            self._cache_reply(history.key, reply)
         elif self._replies[history.key][0] != reply:
             raise self._process.failure(_NOT_DETERMINISTIC)
         return reply
 
-    def _keep(self, key: bytes, number: int) -> None:
+    def _keep_attempt(self, key: bytes, number: int) -> None:
         if key in self._attempts:
             self._dropped.append(self._attempts.pop(key))
         self._attempts[key] = number
         if len(self._attempts) > self._attempts_max:
             self._dropped.append(self._attempts.popitem(last=False)[1])
 
-    def _remember(self, key: bytes, reply: Reply) -> None:
+    def _cache_reply(self, key: bytes, reply: Reply) -> None:
         num_bytes = _ENTRY_BYTES + len(str(reply.reply))
         self._replies[key] = reply, num_bytes
         self._num_bytes += num_bytes

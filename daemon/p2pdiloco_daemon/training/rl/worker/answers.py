@@ -50,6 +50,7 @@ _CHARACTER_TOKENS_MAX = 4
 """A character has at most four bytes, and a token at least one."""
 
 _Entry = tuple[str, float | None, list[tuple[str, float]]]
+"""A token of an echo: its text, its log-probability, and those of its alternatives."""
 
 
 class _Unanswerable(Exception):
@@ -170,7 +171,7 @@ class Answers:
         self._post(RequestRefused(number, reason, is_busy=isinstance(error, QueueFull)))
 
     def _prompt(self, command: Submit) -> Prompt:
-        """Tokenizes no more of a prompt than fits, since the learner waits meanwhile."""
+        """Tokenizes a prompt. A huge one is refused early, since the learner waits meanwhile."""
         try:
             return self._detokenizer.prompt(command, self._length_max)
         except PromptTooLong:
@@ -285,24 +286,24 @@ class Echo:
         self._detokenizer = detokenizer
         self._number = number
         pieces = _pieces(detokenizer, tokens)
-        is_spelled = "".join(pieces).endswith(text)
-        self._unspelled = "" if is_spelled else text
-        """The text, if the tokenizer has dropped or changed some of it. It is then sent whole, and
-        the tokens show what the model has read."""
-        first, *rest = _cut_like(text, pieces) if text and is_spelled else pieces
+        is_reproduced = "".join(pieces).endswith(text)
+        self._altered_text = "" if is_reproduced else text
+        """The prompt's text, if decoding its tokens does not reproduce it. The text is then sent
+        in one message, and the tokens follow with their own texts."""
+        first, *rest = _cut_like(text, pieces) if text and is_reproduced else pieces
         self._pieces = iter(rest)
         self._unsent: list[_Entry] = [(first, None, [])]
-        """Nothing precedes the first token, so it has no likelihood."""
+        """The first token, until it is sent. Nothing precedes it, so it has no log-probability."""
 
     def messages(self, scored: Sequence[Token]) -> Iterator[Echoed]:
         """Yields the messages for the prompt's next tokens."""
-        if self._unsent and self._unspelled:
-            yield Echoed(self._number, self._unspelled, "[]")
+        if self._unsent and self._altered_text:
+            yield Echoed(self._number, self._altered_text, "[]")
         entries = self._unsent + [self._entry(token, next(self._pieces)) for token in scored]
         self._unsent = []
         for first in range(0, len(entries), TOKENS_PER_MESSAGE):
             part = entries[first : first + TOKENS_PER_MESSAGE]
-            text = "" if self._unspelled else "".join(piece for piece, _, _ in part)
+            text = "" if self._altered_text else "".join(piece for piece, _, _ in part)
             yield Echoed(self._number, text, json.dumps(part))
 
     def _entry(self, token: Token, piece: str) -> _Entry:

@@ -2,6 +2,9 @@
 
 The worker is normally a thread of the learner's process (`run_thread`), and otherwise a process
 of its own (`process.py`). The two differ only in their `Resources`.
+
+Learner and worker use the device in turns, and whichever *holds* it may compute. The worker calls
+`control.beat` during long work, so that the daemon does not take it to be hung.
 """
 
 import gc
@@ -153,9 +156,8 @@ class _Assembly:
         has_labels = self._task.conventions.has_labels
         decoding = GREEDY if has_labels else decoding_of(engine.model.generation_config)
         fields = json.dumps(decoding and asdict(decoding))
-        control.post(
-            Ready(self._start.device, detokenizer.chats, self._describe(engine), context, fields)
-        )
+        description = self._prepack_and_describe(engine)
+        control.post(Ready(self._start.device, detokenizer.chats, description, context, fields))
         on_ready()
         return RolloutLoop(
             control,
@@ -170,7 +172,8 @@ class _Assembly:
             evaluations=evaluations,
         )
 
-    def _describe(self, engine: Backend) -> str:
+    def _prepack_and_describe(self, engine: Backend) -> str:
+        """Prepacks the weights of a built-in engine on a CPU, and returns a line for the log."""
         dtype = str(engine.dtype).removeprefix("torch.")
         by = "by vLLM " if isinstance(engine, VllmEngine) else ""
         words = f"{by}in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
@@ -237,7 +240,8 @@ class _Assembly:
             drafter=SuffixDrafter(),
             version=NO_VERSION,
             # New weights make running requests compute their caches again, except with an adapter
-            # outside RL. That may change faster than a CPU prefills, and no answer would then end.
+            # outside RL. Such an adapter may change faster than a CPU prefills, so that no answer
+            # would ever end.
             recomputes=spec.rl is not None or spec.adapter is None,
         )
         return engine, plan
@@ -245,8 +249,8 @@ class _Assembly:
     def _vllm_backend(self, resources: Resources) -> tuple[Backend, WorkerPlan]:
         """Starts and tests vLLM.
 
-        The test needs the model. In an RL run, it shares the learner's base. In other runs, it
-        stays mapped from its file.
+        The test compares vLLM with our own copy of the model. In an RL run, that copy shares the
+        learner's base. In other runs, its weights stay mapped from their file.
         """
         spec = self._spec
         start = self._start

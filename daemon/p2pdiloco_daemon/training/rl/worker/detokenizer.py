@@ -1,4 +1,11 @@
-"""Tokenizes prompts and decodes answers, with stop strings and tool calls."""
+"""Tokenizes the prompts of API requests, and decodes their answers.
+
+A `Detokenizer` converts in both directions. `OpenCompletion` streams one answer's text, and holds
+back any ending that may yet become a stop string or a tool call.
+
+A request can *force* a tool call. Its prompt then ends with the start of that call, which the model
+can only complete.
+"""
 
 import json
 from array import array
@@ -20,6 +27,8 @@ _NO_CHATS = "the model has no chat template; use /v1/completions, or train an in
 
 @dataclass(frozen=True, slots=True)
 class ChatTools:
+    """Finds the tool calls in the answer to one chat."""
+
     format: ToolFormat
     tools: Sequence[JsonValue]
     begun: str = ""
@@ -29,6 +38,7 @@ class ChatTools:
 
     def plain_part(self, text: str) -> str:
         """Returns the start of an unfinished answer that cannot turn out to be part of a call."""
+        # After a forced start, or if no mark announces a call, the whole answer may be a call.
         mark = "" if self.begun else self.format.mark
         if not mark:
             return ""
@@ -55,7 +65,7 @@ class Prompt:
     tokens: Sequence[int]
     calling: ChatTools | None = None
     arguments_schema: str = ""
-    """The JSON schema of the arguments, if the prompt has begun a call up to them."""
+    """The JSON schema of a forced call's arguments, if the prompt ends just before them."""
 
 
 @dataclass(frozen=True)
@@ -117,7 +127,7 @@ class ModelDetokenizer(Detokenizer):
             raise ValueError(_NO_CHATS)
         asked = json.loads(chat)
         tools = asked["tools"]
-        forced = asked["forced"]
+        forced = asked["forced"]  # a function's name, "" for any function, or None
         arguments = asked.get("arguments")
         tokens = self.prompter.chat_prompt(asked["messages"], tools, arguments, tokens_max)
         if not tools:

@@ -43,7 +43,7 @@ class _Evaluation:
 
 
 class Evaluations:
-    """Answers `Evaluate`, one at a time. Both functions take the number of tasks."""
+    """Answers `Evaluate`, one at a time. `new_engine` and `rules_of` take the number of tasks."""
 
     def __init__(
         self,
@@ -58,13 +58,13 @@ class Evaluations:
         self._group_size = group_size
         self._scorer = ThreadPoolExecutor(1, "held-out rewards")
         self._scoring: Future[tuple[Played, float]] | None = None
-        """The last scoring. No task begins before it has ended, since both need the code."""
+        """The latest scoring. The next evaluation waits for it, as both call the owner's code."""
         self._precision = precision
         self._post = post
         self._open: _Evaluation | None = None
-        self._count_at = 0.0
+        self._report_due_at = 0.0
         self._results: dict[str, Played] = {}
-        """The results by the digest of their weights, since the run's result asks again."""
+        """The results by the digest of their weights, since the run's end asks for one again."""
 
     @property
     def has_work(self) -> bool:
@@ -94,8 +94,8 @@ class Evaluations:
         evaluation = self._open
         if evaluation and evaluation.is_played and self._scoring and self._scoring.done():
             self._ending_on_failure(self._finish)
-        elif evaluation and time.monotonic() >= self._count_at:
-            self._count_at = time.monotonic() + COUNT_PERIOD_S
+        elif evaluation and time.monotonic() >= self._report_due_at:
+            self._report_due_at = time.monotonic() + COUNT_PERIOD_S
             num_played = evaluation.rollout.num_ended if evaluation.rollout else 0
             num_done = HELD_OUT_TASKS if evaluation.is_played else num_played
             self._post(Evaluating(num_done, HELD_OUT_TASKS))

@@ -12,7 +12,10 @@ from p2pdiloco_daemon.training.rl.worker.worker import RolloutEvent, Rollouts
 
 
 class WorkerEvaluator:
-    """Stands in for the learner as a `LoadedModel`, and charges its account."""
+    """A `LoadedModel` that evaluates with the rollout worker, where other runs use the learner.
+
+    The time that this takes is charged to the learner's budget for evaluations.
+    """
 
     def __init__(self, learner: Learner, rollouts: Rollouts) -> None:
         self.evaluations = learner.evaluations
@@ -34,8 +37,11 @@ class WorkerEvaluator:
     async def evaluate_anchors(
         self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float, answers_s: float
     ) -> IncomingEvaluated:
-        """Returns the negated mean reward as the loss. There is one sample, and there are no sample
-        answers. Raises P2PDilocoError."""
+        """Plays the held-out tasks, and returns the negated mean reward as the loss.
+
+        All tasks are played, whatever `sample_share` is. A request for sample answers gets none.
+        Raises P2PDilocoError.
+        """
         if wants_answers:
             return IncomingEvaluated(0.0, was_evaluated=True, answers="[]")
         try:

@@ -1,6 +1,14 @@
 """The dispatcher's view of a rollout worker.
 
-`trajectories.LocalWorker` implements it over the control socket of this node's rollout worker, and
+*Step* s of an RL run generates with version s of the model, the *policy*. It has many
+*trajectories*, each of which is one attempt at a task. In a *turn*, a worker generates the next
+answer of a trajectory, and the environment replies to it. An *episode* is the record of a
+trajectory's tokens.
+
+A worker *holds* its latest result for each trajectory until the step ends. The dispatcher then need
+not send the episode back for the next turn, and a new dispatcher can collect the results.
+
+`trajectories.LocalWorker` implements `Worker` over the control socket of this node's worker, and
 `rl.dispatch.client.RemoteWorker` over the network.
 """
 
@@ -25,7 +33,7 @@ class TurnRefused(P2PDilocoError):
 
 @dataclass(frozen=True, slots=True)
 class WorkerLoad:
-    """A worker's policy version and load, and the round-trip time to it."""
+    """A worker's policy version, its capacity and speed (`load`), and the round-trip time to it."""
 
     version: int
     load: Load
@@ -34,9 +42,10 @@ class WorkerLoad:
 
 @dataclass(frozen=True, slots=True)
 class Played:
-    """A trajectory after a turn. Either its next turn is READY, or this turn has ENDED it."""
+    """The result of a turn."""
 
     held: Held
+    """Names the next turn as READY, or this turn as ENDED if it was the trajectory's last."""
     num_reused: int
     """Prompt tokens that came from the cache."""
     episode: bytes
@@ -51,8 +60,11 @@ class Worker(Protocol):
         """Returns the worker's load. Fails while it has no policy."""
 
     async def held(self, step: int, trajectory: int) -> Played:
-        """Returns the last result for a trajectory of the current step; fails if there is none."""
+        """Returns the result that the worker holds for a trajectory. Fails if there is none."""
 
     async def play(self, turn: TurnId, history: bytes) -> Played:
-        """Generates a turn and runs the environment; cancelling withdraws it. `history` is the
-        packed episode so far. It may be empty for the first turn, or the one after a held turn."""
+        """Generates a turn's answer, and runs the environment on it. Cancelling the call stops it.
+
+        `history` is the packed episode so far. It is empty for the first turn, and may be empty if
+        the worker holds the result of the previous turn.
+        """

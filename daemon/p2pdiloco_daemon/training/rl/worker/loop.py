@@ -4,6 +4,9 @@ The policy's weights arrive in shared memory. The engine generates with them in 
 tokens per step. `Answers` feeds it the API's requests. In an RL run, `Turns` also feeds it the
 model's turns in the run's tasks. On the owner's node, `Evaluations` plays the held-out tasks.
 
+The worker and the learner use the device in turns. The worker lets go of it while idle, and offers
+it to the learner between two engine steps. Its cache may shrink while the learner needs the memory.
+
 The loop handles commands between engine steps, and blocks on them when idle. It ends on `Stop`, or
 when the control socket closes.
 """
@@ -134,7 +137,7 @@ class RolloutLoop:
         self._has_generated = False
         """Whether the engine has had a request since the last install."""
         self._are_speeds_stale = False
-        """Whether the engine of an RL run was idle from one install to the next, and still is."""
+        """Whether the engine has had no work for a whole RL step, and none since."""
         self._cache_bytes = plan.cache_bytes
         self._has_capacity_changed = False
         self._stopping = False
@@ -171,7 +174,7 @@ class RolloutLoop:
                 self._evaluations.step()
 
     def _receive(self, is_idle: bool) -> list[Command]:
-        """Returns the commands, after the learner has had the device if it wants that."""
+        """Lets the learner have the device if it is waiting, and returns the new commands."""
         if not is_idle:
             self._device.offer(self._control.beat)
             return self._control.commands(wait=False)

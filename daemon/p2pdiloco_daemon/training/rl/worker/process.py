@@ -1,8 +1,8 @@
 """Runs the rollout worker as a process with a base of its own, where no learner can share one.
 
-That is so beside an attached script, and beside a sharded learner. This process then makes the same
-plan as a learner would. Whichever starts later sees the other's memory as used and also leaves room
-for it, and so takes less than it could.
+That is so beside an attached script, and beside a sharded learner. The learner and this process
+then each plan the memory for both. Whichever starts later counts the other twice, as memory in use
+and in its plan, and so takes less than it could.
 
 `worker` starts the process with the arguments `CONTROL_FD MEMORY_FD`.
 """

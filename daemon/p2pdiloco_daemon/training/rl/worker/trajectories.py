@@ -1,7 +1,8 @@
 """The daemon's side of the RL work in its rollout worker.
 
-The dispatcher, which may be this node or a peer, hands out the turns of a step. Each turn is
-a numbered command to the worker, whose reply carries the same number.
+A trajectory is one attempt at a task, and each of its *turns* generates one answer. The dispatcher,
+which may be this node or a peer, hands out the turns. Each becomes a numbered command to the
+worker, whose reply carries the same number. A turn's *history* is its packed trajectory so far.
 
 The last result of each trajectory is held until the weights change. The dispatcher then need not
 send the history again, and a dispatcher that takes over can collect the results. Callers that ask
@@ -77,7 +78,8 @@ class LocalWorker(Worker):
         self._playing: list[_PendingTurn] = []
         self._held = HeldTurns()
         self._held_version: int | None = None
-        """The policy version of `_held`. Both outlast a restart of the worker."""
+        """The policy version of `_held`, or None if that policy is no longer valid. The held turns
+        and their version outlast a restart of the worker."""
         self._speeds: Speeds | None = None
 
     @abstractmethod

@@ -6,6 +6,9 @@ policy is loaded into it as a LoRA adapter.
 vLLM does its own batching, caching and speculative decoding, so a step only collects the tokens
 that have arrived. The backend's event loop runs only during its calls. New weights interrupt the
 completions, which then continue as new completions.
+
+Before the backend is used, `require_same_policy` runs a *probe*: it generates with a random
+adapter, and compares the log-probabilities with those of transformers.
 """
 
 import asyncio
@@ -47,7 +50,7 @@ _FREE_SHARE_MIN = 0.01
 """vLLM refuses to start unless this share of the GPU is free, although the size of its cache is
 given. Its default leaves no room for the learner."""
 _DRAFT_TOKENS_MAX = 7
-"""The longest draft. The memory plan counts 256 rows of logits, which no pass then exceeds."""
+"""The longest draft. No pass then exceeds the 256 rows of logits for which memory is planned."""
 _DRAFTS_BY_BATCH = ((1, 8, _DRAFT_TOKENS_MAX), (9, 16, 3), (17, 17, 0))
 """Each entry has the least and the greatest batch size, and the tokens drafted for each request.
 vLLM extends the last entry to all larger batches. WAR (arXiv 2607.17299, figure 10) found on H100s
@@ -66,6 +69,7 @@ _PROBE_TOKENS = 16
 _PROBE_CHANGE = 0.2
 """The size of the probe's adapter relative to the weights that it changes."""
 _SAMPLED_ROWS = 64
+"""That size is estimated from this many rows of each matrix."""
 _PROBE_ERROR_MAX = 0.5
 """The allowed mean error of a log-probability. With bf16, only one token in several thousand has a
 larger one."""
@@ -239,7 +243,7 @@ class VllmEngine:
         """Streams one completion. Its last tokens are held back until the usage has arrived."""
         # A resumed completion has part of the answer in its prompt. Its count of cached tokens
         # therefore says nothing about the request's own prompt.
-        is_whole = len(running.tokens) == len(running.request.prompt)
+        is_first_start = len(running.tokens) == len(running.request.prompt)
         last = tuple[Token, ...]()
         async with aclosing(self._server.complete(running)) as events:
             async for event in events:
@@ -252,7 +256,9 @@ class VllmEngine:
                     else:
                         running.commit(ids)
                         self._report(Progress(running.request.id, new))
-                cached = event.get("usage", {}).get("prompt_tokens_details") if is_whole else None
+                cached = (
+                    event.get("usage", {}).get("prompt_tokens_details") if is_first_start else None
+                )
                 if cached:
                     running.num_reused = cached["cached_tokens"]
         finish = running.commit([token.token for token in last])
@@ -339,6 +345,7 @@ def require_same_policy(engine: Backend, length_max: int) -> None:
         )
     with without_adapter(engine.model):
         error_of_base = _mean_error(engine.model, prompt, answer)
+    # If vLLM applies the adapter, it is far closer to the adapted model than to the base.
     if 2 * error > error_of_base:
         raise VllmFailed("vLLM's log-probabilities are wrong: it does not apply the whole adapter")
 
