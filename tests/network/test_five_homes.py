@@ -32,7 +32,8 @@ def test_with_one_relay_the_run_goes_on_without_its_owner(tmp_path: Path) -> Non
         first = homes.swarm.first
         assert "who can use it: anybody, through the relay" in first.words()
         homes.swarm.wait_until_together()
-        assert [each["state"] for each in members_of(first)].count("relaying") == 1
+        relays = [each for each in members_of(first) if each["is_relay"]]
+        assert [each["state"] for each in relays] == ["relaying"]
         first.leave()
         assert "depend" not in first.words()
         homes.wait_for_merges_of_all()

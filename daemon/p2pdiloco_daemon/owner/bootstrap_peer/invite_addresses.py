@@ -154,11 +154,9 @@ class InviteAddresses:
         """Records the current addresses and connected relays in the registry."""
         self._audience = audience
         registry = self.peer.registry
-        relays = host.connected_relays()
         narrow = None if audience.is_open else audience.words
-        registry.update_run(addresses=audience.addresses, relays=relays, narrow_audience=narrow)
-        for relay in relays:  # A relay sends no heartbeats, so its connection counts as news.
-            registry.update(relay, name="relay", last_seen=time.time())
+        registry.update_run(addresses=audience.addresses, narrow_audience=narrow)
+        registry.take_relays(host.connected_relays())
         self._is_known.set()
 
     async def _invite(self, name: str, addresses: tuple[str, ...]) -> str:

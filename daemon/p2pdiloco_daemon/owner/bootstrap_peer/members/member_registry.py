@@ -6,11 +6,12 @@ Each source of facts writes its own fields of a member's `MemberEntry`:
     take_node      the name, liveness, orders, merged tokens and faults, from the core
     take_self      the name, liveness and orders of the owner's own node, if that trains
     take_tunnels   whether the member has a tunnel, from the network
+    take_relays    whether it is a dedicated relay, from the network
     MemberStages   the stage, progress, obstacle and result that the member reports (via `update`)
 
 `members_writer.py` has all of them refreshed before each write of the file. `update` is also called
-by `invite_addresses.py` for relays, and by `order_delivery.py` in a peer without a core. Facts
-about the whole run, such as this peer's addresses, go through `update_run`.
+by `order_delivery.py` in a peer without a core. Facts about the whole run, such as this peer's
+addresses, go through `update_run`.
 """
 
 import time
@@ -73,9 +74,13 @@ class MemberRegistry:
     def update_run(self, **facts: object) -> None:
         """Sets fields of the `MembersFile`."""
         self.run = self.run.model_copy(update=facts)
-        for relay in self.run.relays:
-            self.update(relay, has_relayed=True)
         self.changes.notify()
+
+    def take_relays(self, relays: tuple[str, ...]) -> None:
+        """Records the dedicated relays that are connected. They send no heartbeats."""
+        self.update_run(relays=relays)
+        for relay in relays:
+            self.update(relay, has_relayed=True, last_seen=time.time())
 
     def take_gate(self, gate: Gate, invite_names: Mapping[str, str]) -> None:
         """Records the certificates and refusals that this process has seen."""

@@ -32,6 +32,6 @@ def test_a_relay_has_no_account_even_while_it_is_offline() -> None:
     registry = MemberRegistry(None)
     for peer in (B, C):
         registry.update(peer, invite="a" * 64)
-    registry.update_run(relays=(C,))
-    registry.update_run(relays=())
+    registry.take_relays((C,))
+    registry.take_relays(())
     assert [account.peer for account in registry.accounts(make_log())] == [B]
