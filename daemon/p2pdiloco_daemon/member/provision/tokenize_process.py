@@ -140,8 +140,8 @@ def _write_tokens(
 
 def _preview_lines(preview: Preview, report: DataReport) -> list[str]:
     rows = reading_rows(preview, report)
-    in_report = ("changed", "unseen")  # The report's own lines say that, and in which rows.
-    return [f"{label}: {text}" for label, text in rows.items() if label not in in_report]
+    rows.pop("changed", None)  # The report's own lines say that, and in which rows.
+    return [f"{label}: {text}" for label, text in rows.items()]
 
 
 def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress: Progress) -> str:
