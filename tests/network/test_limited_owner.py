@@ -14,6 +14,7 @@ from benchmarks.harness.daemons import (
     BootstrapProcess,
     NodeProcess,
     PagedDaemon,
+    wait_until,
 )
 from benchmarks.harness.network.interface_watch import watching_interface
 from benchmarks.harness.network.stand_in_relay import running_stand_in
@@ -63,7 +64,10 @@ def test_the_limits_of_train_hold_for_its_node(tmp_path: Path) -> None:
         friend.until(
             "the owner's node to leave", lambda s: sum(m["alive"] for m in s["members"]) == 1
         )
-        assert counted() == pytest.approx(sum(watch.samples[-1][2:]), rel=0.2)
+        wait_until(
+            "the next save of the count",
+            lambda: counted() == pytest.approx(sum(watch.samples[-1][2:]), rel=0.2),
+        )
 
         owner.kill()
         owner = PagedDaemon(tmp_path / "again", [*words[:-3], "--upload=1mbit"], home)

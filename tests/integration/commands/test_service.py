@@ -49,7 +49,7 @@ def test_the_service_takes_over_survives_a_crash_and_respects_leave(tmp_path: Pa
         stack.callback(terminal.end)
         wait_until("a merge in the terminal", lambda: max(terminal.versions(), default=0) > 0)
         options = remembered_options(directory)
-        assert options == ("--port=0", "--listen=127.0.0.1:0", "--device=cpu", "--no-upnp")
+        assert options == ("--port=0", "--listen=127.0.0.1:0", "--no-upnp", "--device=cpu")
         installed_by_0_2_0 = [sys.executable, "-P", "-m", "p2pdiloco_daemon.service.supervisor"]
         command = Job(Path(sys.executable), notes, directory, options).command
         assert command == [*installed_by_0_2_0, str(notes), str(directory), *options]

@@ -7,14 +7,20 @@ import socket
 import socketserver
 import threading
 import time
-import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
+from benchmarks.harness.daemons import (
+    PATIENCE_S,
+    BootstrapProcess,
+    Daemon,
+    NodeProcess,
+    PagedDaemon,
+    wait_until,
+)
 from benchmarks.harness.small_run import FIXED_ROUNDS, NUM_FRAGMENTS, SPEC
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -108,11 +114,12 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
     directory, port = tmp_path / "boot", probe_port("127.0.0.1", 0)
     with forwarding(port) as outside, ExitStack() as stack:
 
-        def start_bootstrap_peer() -> Daemon:
+        def start_bootstrap_peer() -> PagedDaemon:
             directory.with_suffix(".log").unlink(missing_ok=True)
             where = ["--dir", str(directory), "--listen", "127.0.0.1", "--port", str(port)]
             options = ["--announce", f"localhost:{outside}", "--status-port", "0"]
-            first = Daemon(directory, ["bootstrap", str(tmp_path / "run.toml"), *where, *options])
+            words = ["bootstrap", str(tmp_path / "run.toml"), *where, *options]
+            first = PagedDaemon(directory, words)
             stack.callback(first.end)
             return first
 
@@ -130,7 +137,7 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
         killed.end()
         first.end()
         first = start_bootstrap_peer()
-        page = said(first, "the status page is at (.*)")
+        first.get()
         assert main(["amend", "--dir", str(directory), "--inner-lr", str(AMENDED_RATE)]) == 0
         late = join("late")
         wait_until("the amended rate", lambda: all(map(steps_at_amended_rate, (steady, late))))
@@ -143,8 +150,7 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
 
         final = r"the final model \(held-out loss (\S+), on \d+ examples?\): p2pdiloco export .*"
         loss = float(said(first, final))
-        with urllib.request.urlopen(page.replace("/?", "/api/status?")) as answer:
-            status = json.load(answer)
+        status = first.get()
         assert (status["state"], status["completion"]["percent"]) == ("finished", 100)
         assert loss < 5.5, "that of random bytes"
         scores = status["overview"]["evaluation"]
@@ -214,9 +220,7 @@ def test_a_run_without_an_end_deals_its_shards_exports_an_average_and_cools_down
         final = [exported(finished(node), node.directory.with_suffix(".model")) for node in nodes]
         assert len({*final}) == 1 and average not in final
         assert "it is the run's result" in capsys.readouterr().out
-        newest = tmp_path / "newest"
-        assert main(["export", str(newest), "--newest", "--from", str(nodes[0].directory)]) == 0
-        assert (newest / "model.safetensors").read_bytes() == final[0]
+        assert exported(nodes[0].directory, tmp_path / "newest", "--newest") == final[0]
     for node in nodes:
         read = json.loads((node.directory / "node.json").read_text())["core"]["read"]
         assert 1 <= len(read) // 2 <= 6, "about one span for each member"

@@ -251,6 +251,7 @@ def test_a_member_with_the_invite_alone_trains_a_resnet_whose_statistics_are_mer
 
     try:
         invite = wait_until("the invite", lambda: line_with(PREFIX))
+        wait_until("the signed run", lambda: line_with("reached at "))
         photos.rename(tmp_path / "unseen")
         started.append(node := NodeProcess(tmp_path / "anna", invite, options=("--stay",)))
         assert "accuracy 100.0%" in wait_until("the end", lambda: line_with("the final model ("))

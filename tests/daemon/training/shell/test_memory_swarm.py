@@ -16,6 +16,7 @@ from p2pdiloco_daemon.storage.lineage_log import (
     PERIODS_PER_STATE,
     snapshot_period,
 )
+from p2pdiloco_daemon.storage.store import SNAPSHOT_PERIOD, SNAPSHOTS_KEPT
 
 MINUTE = 60.0
 
@@ -138,7 +139,8 @@ def merges_kept_without_a_lease(living: VirtualNode) -> int:
     """Returns the bound for fragment 0. A sparse run keeps about a state's worth."""
     replica, head = living.storage.replica, living.node.state.registers[0].chain.head
     if not replica.is_sparse:
-        return 8
+        # A robust run keeps one more snapshot, to revert to.
+        return (SNAPSHOTS_KEPT + replica.is_robust) * SNAPSHOT_PERIOD
     return (PERIODS_PER_STATE + 1) * snapshot_period(replica.state_bytes(0), head.payload_bytes)
 
 
