@@ -170,6 +170,12 @@ class Vectors:
         )
         self._swaps.pop((mix.fragment, "outer"), None)
         self._swaps.pop((mix.fragment, "local"), None)
+        # If this node repeats a round, a partner encodes it anew and forgets the copy that we hold.
+        self._held[mix.fragment] = OrderedDict(
+            (peer, (held_round, copy))
+            for peer, (held_round, copy) in self._held[mix.fragment].items()
+            if held_round < mix.round
+        )
 
     def open_last(self, mix: MixId, partners: Sequence[PeerId]) -> None:
         """Opens the last mix, and forgets what returning partners hold to make room for it."""

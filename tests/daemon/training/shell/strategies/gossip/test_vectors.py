@@ -78,6 +78,30 @@ def test_a_partner_gets_the_difference_to_what_it_holds(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
+@pytest.mark.parametrize("repeated", [1, 2])
+def test_a_reply_that_is_lost_in_a_repeated_round_leaves_no_error(
+    tmp_path: Path, repeated: int
+) -> None:
+    async def scenario(ours: Vectors, theirs: Vectors) -> None:
+        async def send(version: int, arrives: bool) -> None:
+            hold(ours, version)
+            hold(theirs, version)
+            held = theirs.held(start(version), A)
+            vector = await ours.vector_for(B, start(version), held[0] if held else None)
+            assert vector
+            if arrives:
+                await theirs.take(start(version), A, vector, held)
+
+        await send(1, arrives=True)
+        await send(2, arrives=True)
+        for version in range(repeated, 3):
+            await send(version, arrives=False)
+        await send(3, arrives=True)
+        assert np.array_equal(theirs.offered(start(3)).theirs[A], ours.offered(start(3)).arrived[B])
+
+    play(tmp_path, scenario)
+
+
 def test_who_names_what_it_was_never_sent_gets_the_whole(tmp_path: Path) -> None:
     async def scenario(ours: Vectors, _: Vectors) -> None:
         hold(ours, 1)
