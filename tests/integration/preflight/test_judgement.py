@@ -244,9 +244,6 @@ def test_the_length_is_named_if_nothing_fits_and_new_keeps_one_that_is_given() -
     [
         exhaustive(SHORT | {"answer": LONG * 6}, {}, "the model takes --max-length 8192 at most"),
         (SHORT | {"label": False}, {}, "undesirable (if not, add --label-means class)"),
-        exhaustive(
-            {"text": "My card?", "category": "lost"}, {}, 'data.completion_column = "category"'
-        ),
         exhaustive(SHORT, {"max_tokens": 100}, "leave out --max-tokens"),
     ],
 )
@@ -255,6 +252,12 @@ def test_a_loss_of_most_of_the_data_comes_with_its_remedy(
 ) -> None:
     write([SHORT] + [row] * 30)
     assert words in warnings_of(draft_of(**keys))
+
+
+def test_a_table_whose_columns_are_open_is_refused_with_the_likely_ones() -> None:
+    write([SHORT] + [{"text": "My card?", "category": "lost"}] * 30)
+    with pytest.raises(UserError, match='completion_column = "category"'):
+        warnings_of()
 
 
 def test_a_column_that_repeats_the_chat_is_no_loss() -> None:
