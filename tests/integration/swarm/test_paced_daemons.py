@@ -58,7 +58,8 @@ def periods(directory: Path, fragment: int, after: int) -> list[int]:
 def test_daemons_pace_their_merges_and_stay_identical(swarm: list[NodeProcess]) -> None:
     anna, bert = swarm
     wait_until("a swarm of two", lambda: anna.sees(2) and bert.sees(2))
-    begun = [fragment["head_version"] + 1 for fragment in anna.get()["fragments"]]
+    # The first merges are staggered, so their periods are short. No head is version -1.
+    begun = [max(0, fragment["head_version"]) + 1 for fragment in anna.get()["fragments"]]
     pacing = wait_until("answers are learnt from", lambda: has_learnt(anna))
     assert pacing["policy"] == "calibrated"
     assert pacing["sentence"].startswith("sync of fragment ")
