@@ -77,10 +77,11 @@ class ScriptListener:
     async def _wait_for_model(self, connection: socket.socket) -> LearnerSlot:
         """Waits until the node has a model. Raises OSError if the script leaves first."""
         last_reason: str | None = None
+        readable = select.poll()
+        readable.register(connection, select.POLLIN)
         while not (self.slot and self.slot.has_model()):
             # A waiting script sends nothing, so a readable socket means that it has left.
-            readable, _, _ = select.select([connection], [], [], 0)
-            if readable:
+            if readable.poll(0):
                 raise ConnectionAbortedError
             reason = self._doing()
             if reason != last_reason:
