@@ -5,7 +5,7 @@ user of a relay gets an equal part of it, and announces no more than that part a
 which fills the announced uplinks, then fits the relay too. Rates are in bytes per second,
 unless a name ends in `mb_s`.
 
-Shares lag by up to a minute, and do not bind heartbeats.
+A change in a relay's users takes up to a minute to show. Heartbeats are exempt from the limit.
 """
 
 from collections import Counter

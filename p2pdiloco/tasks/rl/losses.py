@@ -20,8 +20,8 @@ The variants differ in how l is averaged, and in the upper side of the clip:
     dr_grpo   sum over tokens / (trajectories * longest allowed answer), 0.2   arXiv 2503.20783
 
 and in the advantage: R - mean of the group, divided by the group's standard deviation except in
-dr_grpo. GRPO was published with a kl_weight of 0.04, without saying the clip, for which we take
-PPO's; the other two without the second term. `loop.py` defines the reference.
+dr_grpo. GRPO's paper has a kl_weight of 0.04, and names no clip, so we take PPO's. The other two
+papers have no KL term. `loop.py` defines the reference policy.
 
 Shapes: B trajectories, T tokens. Position t of a [B, T] tensor belongs to token t.
 """
