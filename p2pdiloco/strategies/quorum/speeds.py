@@ -273,8 +273,8 @@ class Speeds:
             return None
         began_s = self.began_s(node, records[first] if first < len(records) else head, own)
         base = self._base_of(head, own)
-        if not all(each.tokens_witnessed for each in node.heads):
-            # Another member may have led a first merge that we have not heard of.
+        if len(self.bases) < len(node.registers):
+            # Another member may have led a first merge that we do not hold, and time us by it.
             base = self.bases.get(head.fragment)
         if not base:
             return None
