@@ -201,6 +201,7 @@ def simulate_amendment(seed: int, strategy: str = "adaptive") -> World:
         newest = Amendment(rate / 100, outer_learning_rate=rate, from_version=version)
         world.owner.issue(newest)
     run_until(world, calm_from + ADAPTIVE_RESUME_S, lambda: _is_in_force(world, newest))
+    world.run(until=max(world.now, calm_from))  # An outage may outlast the amendment's spread.
     finish(world, ADAPTIVE_RESUME_S)
     _is_in_force(world, newest)
     for record in world.records.values():
