@@ -14,15 +14,6 @@ COMMITS = {
     "0.7.0": "35fba5b2211b165a587362f978a395b575a5cc1d",
     "0.8.0": "f65160079d095527c056fb1228ec1a847eee9ccf",
 }
-LAST_RELEASE = list(COMMITS)[-1]
-
-
-def is_in_history(release: str) -> bool:
-    """Returns False in a shallow clone, and in a copy of the sources without git."""
-    if not (ROOT / ".git").exists():
-        return False
-    command = ["git", "-C", str(ROOT), "cat-file", "-e", COMMITS[release]]
-    return subprocess.run(command, capture_output=True).returncode == 0
 
 
 def unpack_release(release: str, folder: Path) -> Executed:

@@ -1,8 +1,6 @@
 """A node like `benchmarks.harness.paced_node` that logs the CPU time of each job on its vectors.
 
-    python -m benchmarks.harness.timed_node LOG PYTHON -P -m p2pdiloco_daemon.cli.main join ...
-
-It also runs on the code of the last release.
+python -m benchmarks.harness.timed_node LOG PYTHON -P -m p2pdiloco_daemon.cli.main join ...
 """
 
 import json

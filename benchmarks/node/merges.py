@@ -4,8 +4,7 @@
 
 A bootstrap peer and members with uplinks of 20 Mbit/s train LoRA of rank 256 on a small random
 Llama. That adapter has 20 M values, as rank 8 has on Llama 3.1 8B. The learners sleep through each
-step and add noise, so they leave the cores to the daemons, as a GPU does. The last release and
-today's code run in turn, each with its own defaults. Linux only.
+step and add noise, so they leave the cores to the daemons, as a GPU does. Linux only.
 
 The measurement starts once all members train and each fragment has been merged again. Figures are
 means over the members. CPU time is that of a daemon without its children, divided by all merges of
@@ -30,7 +29,6 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from benchmarks.harness.daemons import NodeProcess
 from benchmarks.harness.launchers import EXECUTED, Executed
 from benchmarks.harness.paced_learner import STEP_VARIABLE
-from benchmarks.harness.released_code import LAST_RELEASE, defaults_of, unpack_release
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import Swarm
 from benchmarks.harness.timed_node import Job, read_jobs
@@ -40,7 +38,6 @@ from p2pdiloco_daemon.system.disk import tree_written_bytes
 
 UPLINK_MBIT = 20
 SAMPLE_S = 1.0
-TODAY = "today"
 DRAFT = """name = "merges"
 [model]
 checkpoint = "{inputs}/base"
@@ -97,12 +94,12 @@ def write_inputs(folder: Path) -> None:
 
 
 def measure(
-    draft: str, code: Executed, num_members: int, options: argparse.Namespace
+    draft: str, num_members: int, options: argparse.Namespace
 ) -> tuple[RunSpec, JsonObject]:
     """Runs one swarm, and returns its signed spec and its figures."""
     with (
         tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=options.dir) as root,
-        Swarm(Path(root), draft, launcher=code) as swarm,
+        Swarm(Path(root), draft, launcher=EXECUTED) as swarm,
     ):
         logs = [Path(root, f"member{index}.jobs") for index in range(num_members)]
         for log in logs:
@@ -112,7 +109,7 @@ def measure(
                 log.stem,
                 *("--device", "cpu", "--upload", f"{UPLINK_MBIT}mbit"),
                 invite=swarm.first.invite_for(log.stem),
-                launcher=Executed((*code.wrapper, *pace, *timed)),
+                launcher=Executed((*pace, *timed)),
             )
         swarm.wait_until_together()
         swarm.wait_for_merges(1)
@@ -187,32 +184,28 @@ def _column(arm: JsonObject) -> dict[str, str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="What merges cost at a real adapter's size.")
-    codes = [LAST_RELEASE, TODAY]
     parser.add_argument("--members", type=int, nargs="+", default=[2, 4])
-    parser.add_argument("--code", nargs="+", choices=codes, default=codes)
     parser.add_argument("--seconds", type=float, default=45.0, help="how long to measure each arm")
     parser.add_argument("--step-s", type=float, default=2.0, help="the time of a learner's step")
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="a folder on a disk")
     parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
     options = parser.parse_args()
     arms = {}
-    specs = {}
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=options.dir) as name:
         inputs = Path(name)
         write_inputs(inputs)
-        (inputs / "code").mkdir()
-        launchers = {LAST_RELEASE: unpack_release(LAST_RELEASE, inputs / "code"), TODAY: EXECUTED}
         for num_members in options.members:
-            for code in options.code:
-                draft = DRAFT.format(inputs=inputs, epochs=10.0)
-                if code != TODAY:
-                    draft = f'defaults = "{defaults_of(code)}"\n{draft}'
-                spec, figures = measure(draft, launchers[code], num_members, options)
-                arms[f"{num_members} members, {code}"] = figures
-                print(f"{num_members} members, {code}: {_column(figures)}", flush=True)
-                specs[code] = {"sync": spec.sync, "outer": spec.outer, "security": spec.security}
+            spec, figures = measure(DRAFT.format(inputs=inputs, epochs=10.0), num_members, options)
+            arms[f"{num_members} members"] = figures
+            print(f"{num_members} members: {_column(figures)}", flush=True)
     result = machine() | {"arms": arms}
-    write(options.output / "merges", result, report(result, options), specs | {"options": options})
+    settings = {
+        "sync": spec.sync,
+        "outer": spec.outer,
+        "security": spec.security,
+        "options": options,
+    }
+    write(options.output / "merges", result, report(result, options), settings)
 
 
 if __name__ == "__main__":
