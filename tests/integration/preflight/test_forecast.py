@@ -13,9 +13,9 @@ from benchmarks.harness.finetuning.forecast import printed_forecast
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import fine_tuning
-from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, SyncSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco.spec.section import AWAITS_RECIPE
+from p2pdiloco.spec.toml import with_keys
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.first_step import CHECK_NODE, ShortStream, Updates
@@ -109,8 +109,7 @@ def test_a_short_a_long_and_a_cut_example_forecast_the_same_batch(
 @pytest.mark.parametrize("strategy", ["diloco", "gossip", "factored"])
 def test_every_strategy_has_a_forecast(strategy: str, folder: Path, tmp_path: Path) -> None:
     draft = fine_tuning("a", "base", CHATS, AdapterSpec(), 128)
-    sync = SyncSpec.model_validate({"strategy": strategy}, context=AWAITS_RECIPE)
-    draft = draft.model_copy(update={"sync": sync, "end": EndSpec(epochs=9)})
+    draft = with_keys(draft, {"sync.strategy": strategy, "end.epochs": 9}, "the test")
     request = CheckRequest(draft=with_defaults(draft), base=folder, directory=tmp_path)
     forecast = try_draft(request).report.time
     assert 0 < forecast.together.training_s < forecast.alone.training_s

@@ -15,6 +15,7 @@ from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import running_p2pd
+from p2pdiloco_bootstrap.libp2p.transport import handshake
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, new_application, send_body
 from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
 from p2pdiloco_bootstrap.membership.addresses import encode
@@ -104,8 +105,11 @@ async def bare_p2pd(key: Path) -> AsyncIterator[P2pdClient]:
 @pytest.mark.usefixtures("hidden")
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_more_than_sixteen_peers_reach_one_through_the_same_relay(tmp_path: Path) -> None:
+def test_more_than_sixteen_peers_reach_one_through_the_same_relay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     num_callers = 18
+    monkeypatch.setattr(handshake, "SWEEP_S", 600.0)  # The callers are strangers, and must stay.
 
     async def main() -> None:
         async with (

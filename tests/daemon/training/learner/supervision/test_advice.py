@@ -46,7 +46,7 @@ def test_a_script_that_trains_below_the_quorum_is_told_and_an_idle_one_is_not() 
 
 @pytest.mark.exhaustive
 def test_a_script_whose_steps_come_too_late_for_their_merges_is_told() -> None:
-    world = started(3, adaptive=None, rules="0.3", autoscales=False, keep_in_flight=0.0)
+    world = started(3, adaptive=None, autoscales=False, keep_in_flight=0.0)
     world.up[0].learner.step_s = 15.0
     world.run(40)
     (line,), *others = said_in(9 * WINDOW_S, world)
