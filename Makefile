@@ -92,12 +92,15 @@ AT_ONCE = --numprocesses $(WORKERS) --no-loadscope-reorder
 
 # Runs the tests that the given options choose. The stand-in for a GPU cannot be removed from a
 # process, so tests/devices gets a second command, which runs even if the first has failed. So does
-# a third, if one is given.
+# a third, if one is given. The temporary files take gigabytes, and are kept only after a failure.
 define run_set
+scratch=$$(mktemp -d "$${TMPDIR:-/tmp}/test.XXXX") && chmod 755 "$$scratch" || exit; \
+export TMPDIR=$$scratch; \
 status=0; \
 $(PYTEST) $(AT_ONCE) $(1) || status=$$?; \
 $(PYTEST:.xml=-devices.xml) $(AT_ONCE) $(1) --cov-append tests/devices || status=$$?; \
 $(if $(2),$(2) || status=$$?;) \
+if [ $$status = 0 ]; then rm -rf "$$scratch"; else echo "the tests' files are in $$scratch"; fi; \
 exit $$status
 endef
 
