@@ -164,6 +164,21 @@ def test_the_interface_stays_below_the_cap_while_messages_and_bodies_move(
     assert 0.3 * cap < watch.peak_bytes_per_s(WINDOW_S) <= cap
 
 
+def test_what_arrives_just_before_the_network_stops_is_counted(
+    lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home, town = lab.public("home"), lab.public("town")
+    monkeypatch.setattr(throttle, "METER_S", 600.0)
+
+    async def main() -> int:
+        async with peer_on(town, tmp_path) as other, peer_on(home, tmp_path, other.host) as peer:
+            await exchange_messages(peer, other, 0.1)
+            await peer.exchange.get(other.host.peer_id, "/v1/state", len(BODY), IDLE_S)
+        return peer.network.total_bytes()
+
+    assert asyncio.run(main()) > len(BODY)
+
+
 def refuse(meter: object, ignored_ports: object) -> None:
     raise OSError("as on macOS")
 

@@ -515,6 +515,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         maintain(host._follow_interfaces(), "interfaces")
         if options.throttle:
             meter = TcpMeter(daemon.pid)
+            stack.push_async_callback(options.throttle.take_last_reading, meter, host.tunnel)
             metering = options.throttle.follow(meter, host.tunnel)
             maintain(metering, "traffic meter")
         maintain(handshakes.run(), "handshakes")

@@ -10,6 +10,7 @@ import os
 import socket
 import struct
 import sys
+import threading
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -78,6 +79,8 @@ class TcpMeter:
         self._ours: dict[int, _Counters] = {}
         """The last counters of each of the process's connections, by cookie."""
         self._ignored: set[int] = set()
+        self._lock = threading.Lock()
+        """The thread of a cancelled reading may still run when the next begins."""
         """The cookies of other processes' connections, and of those to an ignored port."""
 
     def read(self, ignored_ports: Collection[int] = ()) -> Reading:
@@ -85,6 +88,10 @@ class TcpMeter:
 
         A connection to one of the `ignored_ports` of this machine is left out from then on.
         """
+        with self._lock:
+            return self._read(ignored_ports)
+
+    def _read(self, ignored_ports: Collection[int]) -> Reading:
         found = list(_connections())
         self._ignored &= {each.cookie for each in found}
         self._ignored |= {

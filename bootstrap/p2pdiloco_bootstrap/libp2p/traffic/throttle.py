@@ -157,6 +157,12 @@ class Throttle:
             bucket = self.bucket
             await self._await_next_reading()
 
+    async def take_last_reading(self, meter: TcpMeter, tunnel: TunnelMeter | None) -> None:
+        """Counts p2pd's TCP traffic since the last reading, before its counters end with it."""
+        with suppress(OSError):  # `follow` has reported that.
+            reading = await asyncio.to_thread(meter.read, tunnel.local_ports() if tunnel else ())
+            self._take(reading, is_under_this_cap=False)
+
     async def _await_next_reading(self) -> None:
         """Waits for `METER_S`, or less once a cap has traffic to limit."""
         pause_s = METER_CAPPED_S if self.bucket else METER_S
