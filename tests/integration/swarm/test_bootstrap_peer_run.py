@@ -156,7 +156,7 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
         scores = status["overview"]["evaluation"]
         assert scores["curve"][0] == [0, scores["base_loss"]] and len(scores["samples"]) == 3
         assert f"starts at held-out loss {scores['base_loss']:.4f}" in first.log.read_text()
-        assert "this node ends with training loss" in steady.words()
+        assert f"before training, {loss:.4f} after" in steady.words(), "the owner's scores"
         assert address in (steady.directory / "peers.json").read_text(), "read from the DHT"
         newest = exported(directory, tmp_path / "newest")
         assert all(exported(each, each.with_suffix(".model")) == newest for each in members)
