@@ -145,8 +145,7 @@ async def _serve_run(
                 f"this machine can neither train in the run nor follow it: {reason}. "
                 "`p2pdiloco bootstrap` serves the run to others"
             )
-        # A supervisor keeps the output in a log, which must not hold the token.
-        page_url = page.url_with_token if options.flags.supervisor_fd is None else page.url
+        page_url = _printed_url(page, options)
         observer = None
         if reason:
             peer.status.provision.stage = Cause.FOLLOWING, _ONLY_SERVING
@@ -169,6 +168,11 @@ async def _serve_run(
         stack.callback(_warn_of_dependents, peer)
         bound_companion = partial(companion, peer, observer) if companion and observer else None
         await _attend(peer, observer, duties, addresses, printed, bound_companion, stop)
+
+
+def _printed_url(page: Page, options: BootstrapPeerOptions) -> str:
+    # A supervisor keeps the output in a log, which must not hold the token.
+    return page.url_with_token if options.flags.supervisor_fd is None else page.url
 
 
 def _in_signed_run(peer: BootstrapPeer, options: BootstrapPeerOptions) -> BootstrapPeer:
@@ -300,7 +304,7 @@ async def _bootstrap_peer(
     async with (
         control.watching(),
         _serving_page(options, status, control, requests) as page,
-        _limited_network(options, host_options, status, control, ended) as network,
+        _limited_network(options, host_options, page, status, control, ended) as network,
     ):
         peer = BootstrapPeer(
             node_dir=node_dir,
@@ -344,11 +348,14 @@ def _host_options(
 async def _limited_network(
     options: BootstrapPeerOptions,
     host_options: HostOptions,
+    page: Page,
     status: StatusBuilder,
     control: Controller,
     ended: asyncio.Event,
 ) -> AsyncIterator[Network]:
     """Runs the network within the owner's limits, which apply from the first byte on."""
+    if control.traffic_pause:  # The welcome names the page too, but it waits for the network.
+        options.say(f"the status page is at {_printed_url(page, options)}")
     await wait_for_allowance(control)
     must_relay = not (options.relays or any(map(is_url, options.meeting.names)))
     opening = limited_network(lambda: host_options, control, status, ended.set, must_relay)
