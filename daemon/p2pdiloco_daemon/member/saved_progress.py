@@ -1,7 +1,7 @@
 """Reads how far the model in a peer's directory is trained, and whether it is final.
 
 The peer need not be running. Its progress comes from the heads of its log, the owner's orders, and
-the core's saved state. A directory of an earlier release is read through `OldLog`.
+the core's saved state. A directory that awaits its upgrade is read through `OldLog`.
 """
 
 import json
