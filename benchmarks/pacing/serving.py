@@ -7,7 +7,8 @@
 Two real daemons of a new run merge a model of 10.7 M parameters over shaped links. One of them has
 a core to itself and its children, and answers completions for a client on its machine. The learners
 add noise in place of training. After a warm-up, which fixes the latency target, the serving node
-changes its policy from block to block. The blocks of a round have the same requests.
+changes its policy from block to block. The requests of a round's blocks have the same times and
+lengths.
 
 The arms are `calibrated`, `fixed` and `random`. A delay makes merges rarer, so the last two take
 the mean of the delays of `calibrated`, or draw one of them, and thus merge about as often.
@@ -43,7 +44,7 @@ from benchmarks.harness.reporting import WHOLE, machine, read_json, table, write
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, RECORDED, STATUS_PORT, Member, Swarm, run_swarm
 from benchmarks.pacing.arms import ARMS, BLOCKS, BLOCKS_FILE, SERVER, Block, blocks_of
-from benchmarks.pacing.loads import BURST_RATE, Schedule
+from benchmarks.pacing.loads import BURST_RATE
 from p2pdiloco.pacing.completions import PROMPT_TOKEN_WEIGHT
 from p2pdiloco.spec import InnerSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
@@ -70,23 +71,27 @@ class Question:
     at: float
     prompt: list[int]
     max_tokens: int
-    seed: int = 0
+    seed: int
 
 
-def questions(schedule: Schedule) -> Iterator[Question]:
-    """A Poisson process at the schedule's rate, by thinning."""
-    rng, at = random.Random(f"questions {schedule.seed}"), 0.0
+def questions_of(block: Block) -> Iterator[Question]:
+    """Yields a Poisson process at the load's rate, by thinning. The times and lengths depend on the
+    load alone. Each arm has its own texts and seeds, so that none reuses another's cache or drafts.
+    """
+    schedule = block.load
+    rng = random.Random(f"questions {schedule.seed}")
+    texts = random.Random(f"{block.arm} {schedule.seed}")
+    at = 0.0
     while (at := at + rng.expovariate(BURST_RATE)) < schedule.length_s:
         if rng.random() < schedule.rate(at) / BURST_RATE:
-            prompt = list(rng.randbytes(rng.randint(*PROMPT_TOKENS)))
-            yield Question(at, prompt, rng.randint(*ANSWER_TOKENS))
+            prompt = list(texts.randbytes(rng.randint(*PROMPT_TOKENS)))
+            yield Question(at, prompt, rng.randint(*ANSWER_TOKENS), texts.getrandbits(32))
 
 
 async def ask_all(
     blocks: Sequence[Block],
     started: float,
     on_block: Callable[[Block, Answers], None],
-    questions_of: Callable[[Block], Iterator[Question]] = lambda block: questions(block.load),
 ) -> None:
     """Sends each request when it is due, and calls `on_block` in a thread as each block ends."""
     async with (

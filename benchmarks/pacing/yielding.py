@@ -25,7 +25,7 @@ import os
 import random
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise, permutations
@@ -86,14 +86,6 @@ def blocks_of(seed: int, num_rounds: int, block_s: float) -> list[Block]:
         for index in range(num_rounds)
         for arm in orders[index % len(orders)]
     ]
-
-
-def questions_of(block: Block) -> Iterator[serving.Question]:
-    """Yields requests with new texts and seeds, so that no arm reuses another's cache or drafts."""
-    rng = random.Random(f"{block.arm} {block.load.seed}")
-    for question in serving.questions(block.load):
-        prompt = list(rng.randbytes(len(question.prompt)))
-        yield replace(question, prompt=prompt, seed=rng.getrandbits(32))
 
 
 def measure(spec: RunSpec, options: argparse.Namespace, path: Path) -> None:
@@ -177,7 +169,7 @@ def _switch(path: Path, *, is_on: bool) -> None:
 
 def _ask(server: Member, block: Block, started: float) -> serving.Answers:
     answers: serving.Answers = []
-    asking = serving.ask_all([block], started, lambda _, found: answers.extend(found), questions_of)
+    asking = serving.ask_all([block], started, lambda _, found: answers.extend(found))
     server.host.call(lambda: asyncio.run(asking))
     return answers
 
