@@ -3,8 +3,8 @@
     python -m benchmarks.faults.goodput            what results/goodput.json lacks, then the report
     python -m benchmarks.faults.goodput report     the report alone
 
-What `p2pdiloco simulate` does, with its defaults, then the two kinds of accelerator, then people at
-home. Each part is stored when it is done; remove the file to begin anew.
+What `p2pdiloco simulate` does, with its defaults, then the two kinds of accelerator. Each part is
+stored when it is done; remove the file to begin anew.
 """
 
 import sys
@@ -17,12 +17,9 @@ from benchmarks.harness.reporting import RESULTS, Settings, read_json, table, wr
 from p2pdiloco.simulation.goodput import CHIPS, LEARNERS, Cell, Question, run_table
 from p2pdiloco.simulation.goodput_decoupled import Merging, Mixed, run_mixed
 from p2pdiloco.simulation.goodput_failures import Cluster
-from p2pdiloco.simulation.goodput_volunteers import Volunteers, run_volunteers
 from p2pdiloco_daemon.cli.goodput_plot import draw_goodput, short
 
 OUTPUT = RESULTS / "goodput"
-VOLUNTEERS = ((24, 1.0), (60, 1.0), (1000, 0.5))
-"""People and hours."""
 
 
 class Store:
@@ -30,16 +27,13 @@ class Store:
 
     def __init__(self, path: Path):
         self.path = path
-        self.content = read_json(path) or {"cells": [], "mixed": [], "volunteers": []}
+        self.content = read_json(path) or {"cells": [], "mixed": []}
 
     def cells(self) -> list[Cell]:
         return [_cell(fields) for fields in self.content["cells"]]
 
     def mixed(self) -> list[Mixed]:
         return [Mixed(**fields) for fields in self.content["mixed"]]
-
-    def volunteers(self) -> list[Volunteers]:
-        return [Volunteers(**fields) for fields in self.content["volunteers"]]
 
     def put(self, part: str, fields: dict[str, Any], settings: Settings) -> None:
         self.content[part].append(fields)
@@ -65,9 +59,6 @@ def measure(store: Store) -> None:
     if not store.mixed():
         for policy in run_mixed(seed=0):
             store.put("mixed", asdict(policy), {"seed": 0})
-    for people, hours in VOLUNTEERS[len(store.volunteers()) :]:
-        found = asdict(run_volunteers(people, hours, seed=0))
-        store.put("volunteers", found, {"people_and_hours": VOLUNTEERS, "seed": 0})
 
 
 # ---------------------------------------------------------------- the report
@@ -81,7 +72,6 @@ def report(store: Store) -> str:
         _calibration(),
         _protocol(store.cells()),
         _mixed(store.mixed()),
-        _volunteers(store.volunteers()),
     ]
     return "\n\n".join(parts)
 
@@ -201,48 +191,6 @@ def _mixed(mixed: Sequence[Mixed]) -> str:
         "varying by 10 %.\n\n"
         + table(["", "published goodput", "goodput", "contributors per merge"], rows)
     )
-
-
-def _volunteers(results: Sequence[Volunteers]) -> str:
-    intro = (
-        "## Volunteers, no central syncer\n\nSessions of 3 h and absences of 6 h in the mean, "
-        "heavy-tailed; 10 to 40 Mbit/s up; the preset `small` (10.7 M parameters, int8), steps of "
-        "5 to 15 s, H = 24, P = 6; half of the sessions end without goodbye."
-    )
-    rows = [
-        [
-            result.num_volunteers,
-            f"{result.hours:.1f}",
-            f"{result.online:.1f}",
-            result.joins,
-            f"{result.computing:.1%}",
-            f"{result.merged:.1%}",
-            f"{result.uptime:.1%}",
-            f"{result.merges_per_hour:.0f}",
-            f"{result.contributors:.1f}",
-        ]
-        for result in results
-    ]
-    heads = [
-        "people",
-        "hours",
-        "online",
-        "joins",
-        "computing",
-        "merged",
-        "uptime",
-        "merges/h",
-        "contributors per merge",
-    ]
-    reading = (
-        "*Computing* and *merged*: share of online time spent on inner steps, and on steps that "
-        "came into the model."
-    )
-    parts = [intro, table(heads, rows), reading]
-    for result in results:
-        fates = [[fate, f"{share:.1%}"] for fate, share in result.fates.items()]
-        parts.append(f"Tokens of {result.num_volunteers} people:\n\n{table(['fate', ''], fates)}")
-    return "\n\n".join(parts)
 
 
 def main() -> None:
