@@ -5,13 +5,12 @@
     noise     limits of disagreement against the bound, noise alone
     order     final loss: synchronous, DiLoCo, both GlobalM1
     bound     disagreement in training with plain outer steps of rate 1
-    failing   10, 30 and 50 % of the exchanges fail
     report    tables from what is stored
 
 All workers live in this process and take the same number of inner steps per round; exchanges are
-function calls, float32, and fail at random where asked. Text, streams and inner loop are those of a
-real run; the model is smaller than the smallest preset, since eight of them train on one processor.
-A finished run is stored and not repeated.
+function calls in float32. Text, streams and inner loop are those of a real run; the model is
+smaller than the smallest preset, since eight of them train on one processor. A finished run is
+stored and not repeated. `benchmarks.convergence.trade_off` has real nodes, and exchanges that fail.
 """
 
 import argparse
@@ -23,7 +22,6 @@ import torch
 
 from benchmarks.convergence.gossip_report import write_report
 from benchmarks.convergence.gossip_runs import (
-    SHARES_FAILING,
     STRATEGIES,
     Bench,
     GossipRun,
@@ -51,8 +49,7 @@ def carry_out(store: Store, settings: Iterable[Setting], minutes: float) -> None
 
 
 def order(seeds: Sequence[int]) -> list[Setting]:
-    strategies = [strategy for strategy in STRATEGIES if strategy != "factored"]
-    return [Setting(strategy, seed) for seed in seeds for strategy in strategies]
+    return [Setting(strategy, seed) for seed in seeds for strategy in STRATEGIES]
 
 
 def bound(seeds: Sequence[int]) -> list[Setting]:
@@ -60,19 +57,9 @@ def bound(seeds: Sequence[int]) -> list[Setting]:
     return [Setting(strategy, seed, plain=True) for seed in seeds for strategy in strategies]
 
 
-def failing(seeds: Sequence[int]) -> list[Setting]:
-    return [
-        Setting(strategy, seed, share)
-        for seed in seeds
-        for strategy in ("GlobalM1", "factored", "GlobalM1LocalM2", "pairwise", "DiLoCo")
-        for share in SHARES_FAILING
-    ]
-
-
 STUDIES: dict[str, Callable[[Sequence[int]], list[Setting]]] = {
     "order": order,
     "bound": bound,
-    "failing": failing,
 }
 
 
@@ -84,7 +71,7 @@ def main() -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("study", choices=["noise", *STUDIES, "report"])
-    parser.add_argument("--seeds", type=int, nargs="+", default=[0])
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--minutes", type=float, default=1e6, help="after which no run begins")
     parser.add_argument("--results", type=Path, default=RESULTS / "gossip.json")
     args = parser.parse_args()

@@ -14,7 +14,6 @@ from benchmarks.convergence.gossip_runs import (
     NOISE,
     PLAIN,
     ROUNDS,
-    SHARES_FAILING,
     STRATEGIES,
     WORKERS,
     Outcome,
@@ -40,7 +39,7 @@ def _sections(store: Store) -> Iterator[str]:
     runs = store.runs()
     yield "# What gossip costs in agreement and in loss"
     yield (
-        "Commands: `python -m benchmarks.convergence.gossip noise | order | bound | failing |"
+        "Commands: `python -m benchmarks.convergence.gossip noise | order | bound |"
         " report`. One process, the real topologies, mixes and outer step; exchanges are function"
         " calls in float32."
     )
@@ -58,7 +57,6 @@ def _sections(store: Store) -> Iterator[str]:
     )
     yield "### Final loss\n\n" + _order(runs)
     yield "### Disagreement in training, and the bound\n\n" + _drift(runs)
-    yield "### Exchanges that fail\n\n" + _failing(runs)
     yield "### What foretells loss: outputs or parameters\n\n" + _foretelling(runs)
 
 
@@ -146,55 +144,6 @@ def _ratios(runs: Runs, strategy: str, plain: bool) -> list[float]:
 
 def _range(values: Sequence[float]) -> str:
     return f"{min(values):.2f} to {max(values):.2f}"
-
-
-def _failing(runs: Runs) -> str:
-    rows = []
-    for strategy in STRATEGIES:
-        for share in (0.0, *SHARES_FAILING):
-            found = _with_failures(runs, strategy, share)
-            if not found or not _with_failures(runs, strategy, SHARES_FAILING[0]):
-                continue
-            more = [_final(o) - _final(whole) for o, whole in found]
-            rows.append(
-                [
-                    strategy,
-                    f"{share:.0%}",
-                    str(len(found)),
-                    f"{mean(_final(o) for o, _ in found):.4f}",
-                    f"{mean(more):+.4f}",
-                    f"{mean(o.of_workers[-1][1] for o, _ in found):.4f}",
-                    f"{mean(_level(o.outputs) for o, _ in found):.4f}",
-                ]
-            )
-    return (
-        "Each exchange of a round fails with this probability, for both of its ends, which keep the"
-        " identity in its place; means over seeds. `factored`: hypercube as Mix1, and as Mix2"
-        " everybody who is in time, which is DiLoCo while nothing fails. `DiLoCo` here has no Mix1"
-        " that would bring workers together again after a failed exchange.\n\n"
-    ) + table(
-        [
-            "strategy",
-            "failing",
-            "seeds",
-            "loss",
-            "more than without",
-            "workers' own",
-            "JS distance",
-        ],
-        rows,
-    )
-
-
-def _with_failures(runs: Runs, strategy: str, share: float) -> list[tuple[Outcome, Outcome]]:
-    """(outcome, the same without failures) by seed."""
-    whole = "DiLoCo" if strategy == "factored" else strategy
-    found = []
-    for setting in [s for s in runs if not s.plain and s.failing == share]:
-        base = runs.get(Setting(whole, setting.seed))
-        if setting.strategy == (strategy if share else whole) and base:
-            found.append((runs[setting], base))
-    return found
 
 
 def _foretelling(runs: Runs) -> str:

@@ -1,7 +1,5 @@
 """The runs of the gossip study, on real training and on noise, and the file that stores them."""
 
-import itertools
-import random
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -42,7 +40,7 @@ from p2pdiloco.optim.mixing import (
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import Row, Topology
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec
-from p2pdiloco.strategies.gossip.topology import Groups, everybody, exponential, hypercube, ring
+from p2pdiloco.strategies.gossip.topology import Groups, exponential, hypercube, ring
 
 WORKERS = 8
 INNER_STEPS = 16
@@ -74,12 +72,9 @@ STRATEGIES: dict[str, Factors | None] = {
     "GlobalM1LocalM2": GLOBAL_M1_LOCAL_M2,
     "GlobalM1": GLOBAL_M1,
     "pairwise": PAIRWISE,
-    "factored": Factors(hypercube, everybody),
 }
-"""`factored` is of a quorum that all reach, which is DiLoCo unless exchanges fail."""
 PLAIN = 1.0, 0.0
 """Outer learning rate and momentum of the paper's bound."""
-SHARES_FAILING = [0.1, 0.3, 0.5]
 
 Vector = npt.NDArray[np.float32]
 MEMBERS = [PeerId(f"worker{m}") for m in range(WORKERS)]
@@ -91,8 +86,6 @@ class Setting:
 
     strategy: str
     seed: int
-    failing: float = 0.0
-    """Share of the exchanges that fail."""
     plain: bool = False
     """Outer steps of rate 1 without momentum."""
 
@@ -225,17 +218,8 @@ class GossipRun:
         }
 
     def _rows(self, topology: Topology, number: int, mix: str) -> dict[PeerId, Row]:
-        """Of a round in which some links fail, for both of their ends."""
         seed = f"{self.setting.seed}/{mix}"
-        chance = random.Random(f"failing {seed}/{number}")
-        links = itertools.combinations(MEMBERS, 2)
-        failed = [link for link in links if chance.random() < self.setting.failing]
-        return {
-            me: topology(me, MEMBERS, number, seed).without(
-                [peer for link in failed if me in link for peer in link]
-            )
-            for me in MEMBERS
-        }
+        return {me: topology(me, MEMBERS, number, seed) for me in MEMBERS}
 
     def _evaluate(self, step: int) -> None:
         workers = _mean(self.bench.loss(loop.model) for loop in self._workers())
