@@ -16,7 +16,7 @@ The cells `lora-...` fine-tune (`benchmarks.convergence.adapter_cells`), and nee
 set as JSON lines. Their figure is the speed-up: the time in which one tuned machine reaches the
 swarm's loss, interpolated in the same way, over the time until a member has the final model.
 
-    python -m benchmarks.worth lora-4-at-20 --gsm8k train.jsonl --label trial
+    python -m benchmarks.worth lora-4-at-20 --gsm8k train.jsonl --output /tmp/trial
     python -m benchmarks.worth --gsm8k train.jsonl --try-rung lora 600 4 1.5
 
 Merges take the processor time of `p2pdiloco.planning.cpu_budget`, at the size that the links carry.
@@ -41,16 +41,15 @@ from typing import Any
 
 import torch
 
-from benchmarks.convergence import worth_plot, worth_runs
+from benchmarks.convergence import worth_runs
 from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, LEARNING_RATE, Alone
-from benchmarks.convergence.adapter_report import adapter_report, arm_name, rungs_of, worth
+from benchmarks.convergence.adapter_report import adapter_report, rungs_of, worth
 from benchmarks.convergence.adapter_runs import CACHE, AdapterJob
 from benchmarks.convergence.drawn_groups import REPORTED_GROUPS, drawn_cells
 from benchmarks.convergence.worth_cells import CELLS, JOBS, TUNING_SEED, Rung
 from benchmarks.harness.reporting import RESULTS, Settings, commit, read_json, table, write_json
 
 SEEDS = (1, 2, 3)
-LABEL = "0.9"
 ONE_SEED_FROM = 16
 GC_THRESHOLD = 50_000
 """Nodes allocate much, and each full collection would go through all objects of torch."""
@@ -78,10 +77,8 @@ def report(stored: Mapping[str, Any]) -> str:
             )
     for name, cell in CELLS.items():
         runs, ladder = list(stored.get(name, {}).values()), ladder_of(stored, cell.job)
-        figures = (
-            _figures(runs, ladder) if runs and len(ladder) > 1 else ["not measured", *7 * [""]]
-        )
-        rows.append((name, *figures))
+        if runs and len(ladder) > 1:
+            rows.append((name, *_figures(runs, ladder)))
     columns = ("cell", "worth", "by seed", "loss", "time", "uplink used", "tokens merged")
     return "\n\n".join(
         [
@@ -126,18 +123,7 @@ def _measure(
 
 
 def _write_report(output: Path) -> None:
-    """The plot also has the opponents of `benchmarks.links.scarce`, if they are stored."""
-    stored, race = read_json(output), read_json(output.with_name("scarce")).get("4-at-250", {})
-    output.with_suffix(".md").write_text(report(stored) + "\n")
-    if len(ladder := ladder_of(stored, "text")) < 2:
-        return
-    cells = {n: stored[name].values() for n in (4, 16, 64) if (name := f"{n}-at-250") in stored}
-    ours = {n: statistics.mean(worth_of(run, ladder) for run in runs) for n, runs in cells.items()}
-    others = {
-        arm: {4: worth_of(race[arm], ladder)} for arm in ("torchft", "hivemind") if arm in race
-    }
-    title = "250 bits of uplink per trained token"
-    worth_plot.draw({"p2pdiloco": ours, **others}, title, output.with_suffix(".svg"))
+    output.with_suffix(".md").write_text(report(read_json(output)) + "\n")
 
 
 def _seeds(num_machines: int, wanted: Sequence[int]) -> Sequence[int]:
@@ -153,7 +139,6 @@ def _arguments() -> argparse.Namespace:
     known = [*CELLS, *ADAPTER_CELLS]
     parser.add_argument("cells", nargs="*", metavar="CELL", help=", ".join(known))
     parser.add_argument("--gsm8k", type=Path, metavar="FILE", help="for the cells lora-...")
-    parser.add_argument("--label", default=LABEL, help="under which their results are kept")
     parser.add_argument("--cache", type=Path, default=CACHE, help="keeps their pretrained model")
     parser.add_argument("--compile", action="store_true", help="their steps, with a C++ compiler")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
@@ -194,8 +179,7 @@ def _measure_adapters(arguments: argparse.Namespace, job: AdapterJob, name: str)
         if arguments.only != "ladder":
             spec = job.spec(steps, seed, cell.settings)
             run = partial(job.swarm, cell, spec)
-            arm = arm_name(name, arguments.label)
-            _measure(output, arm, seed, run, {"spec": spec, "cell": cell})
+            _measure(output, name, seed, run, {"spec": spec, "cell": cell})
 
 
 def _measure_drawn(arguments: argparse.Namespace, job: AdapterJob, seed: int) -> None:
@@ -204,7 +188,7 @@ def _measure_drawn(arguments: argparse.Namespace, job: AdapterJob, seed: int) ->
             spec = job.spec(cell.steps * cell.limit, seed, {})
             run = partial(job.swarm, cell, spec)
             used = {"spec": spec, "cell": cell}
-            _measure(arguments.output, arm_name(name, arguments.label), seed, run, used)
+            _measure(arguments.output, name, seed, run, used)
 
 
 def main() -> None:

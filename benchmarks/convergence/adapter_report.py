@@ -28,12 +28,12 @@ def speed_up(
     return alone / (cell.steps * (1 + cell.overhead) * float(run["time_share"]))
 
 
-def speed_ups(stored: Mapping[str, Any], arm: str, cell: AdapterCell) -> list[float]:
+def speed_ups(stored: Mapping[str, Any], name: str, cell: AdapterCell) -> list[float]:
     """Returns that of each seed. With an overhead, the lone machine takes the faster batch."""
     ladders = {size: _ladder(stored, size) for size in ((1, 2) if cell.overhead else (1,))}
     return [
         min(speed_up(run, cell, ladder, size) for size, ladder in ladders.items())
-        for run in stored[arm].values()
+        for run in stored[name].values()
     ]
 
 
@@ -48,11 +48,6 @@ def _ladder(stored: Mapping[str, Any], batch_size: int) -> dict[int, float]:
     return {steps: _mean(stored[name], "loss") for name, (steps, _) in rungs if name in stored}
 
 
-def arm_name(cell: str, label: str) -> str:
-    """Returns the key of a cell's results. The label names the code that was measured."""
-    return f"{cell} with {label}"
-
-
 def adapter_report(stored: Mapping[str, Any]) -> list[str]:
     """Returns the paragraphs on what is stored of these cells."""
     if len(_ladder(stored, 1)) < 2:
@@ -61,10 +56,9 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
     for seed, index in stored_groups(stored):
         cells |= drawn_cells(seed, index)
     rows = [
-        (name, arm.split()[-1], len(cell.speeds), f"{cell.limit:.3g}", *_figures(stored, arm, cell))
+        (name, len(cell.speeds), f"{cell.limit:.3g}", *_figures(stored, name, cell))
         for name, cell in cells.items()
-        for arm in sorted(stored)
-        if arm.startswith(arm_name(name, ""))
+        if name in stored
     ]
     alone = [
         (
@@ -78,7 +72,7 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
         if (runs := stored.get(name))
         for first in [next(iter(runs.values()))]
     ]
-    columns = ("cell", "label", "members", "limit", "speed-up", "by seed", "forecast", "loss")
+    columns = ("cell", "members", "limit", "speed-up", "by seed", "forecast", "loss")
     return [
         "Fine-tuning with LoRA at home:",
         table((*columns, "time", "tokens merged", "merges", "their CPU time", "commit"), rows),
@@ -87,8 +81,8 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _figures(stored: Mapping[str, Any], arm: str, cell: AdapterCell) -> list[str]:
-    runs, gains = stored[arm], speed_ups(stored, arm, cell)
+def _figures(stored: Mapping[str, Any], name: str, cell: AdapterCell) -> list[str]:
+    runs, gains = stored[name], speed_ups(stored, name, cell)
     expected = forecast(cell)
     formats = {"loss": ".3f", "time_share": ".2f", "merged_share": ".1%", "merges": ".0f"}
     return [

@@ -50,8 +50,6 @@ class Cell:
 
 
 _TEXT = TextWorkload(DENSE)
-_WIDER = {"hidden_size": 128, "intermediate_size": 352, "num_hidden_layers": 5}
-_TEXT_1M = TextWorkload({**DENSE, **_WIDER, "num_attention_heads": 4, "num_key_value_heads": 4})
 _EXPERTS: dict[str, JsonValue] = {
     "model_type": "qwen3_moe",
     "num_experts": 8,
@@ -83,33 +81,23 @@ is extrapolated."""
 JOBS = {
     "text": Job(_TEXT, 614_400, LENGTH, _TEXT_LADDER),
     "short text": Job(_TEXT, 61_440, LENGTH, {k: Rung(2, 1.7) for k in (1, 2, 4)}),
-    "text, 1 M": Job(_TEXT_1M, 5_120_000, LENGTH, {k: Rung(16, 1.0) for k in (2, 4)}),
     "experts": Job(_TEXT_MOE, 614_400, LENGTH, _EXPERTS_LADDER),
     "vision": Job(_VISION, 614_400, 16, _VISION_LADDER),
 }
-"""5 tokens per parameter, and a tenth of that for the short run. The rungs of "text, 1 M" are not
-tuned. An image has 16 patches, so that four machines make under three epochs and do not overfit."""
+"""5 tokens per parameter, and a tenth of that for the short run. An image has 16 patches, so that
+four machines make under three epochs and do not overfit."""
 
 _FOUR, _UNEQUAL = (1.0,) * 4, (1.0, 3 / 50, 1 / 50, 1 / 50)
-_TREND = {
-    "outer.momentum": 0.0,
-    "outer.trend_decay": 0.9,
-    "outer.learning_rate": 0.65,
-    "sync.error_lookahead": 0.5,
-}
 CELLS = {
     "4-at-60": Cell("text", _FOUR, 60),
     "4-at-250": Cell("text", _FOUR, 250),
     "4-at-5000": Cell("text", _FOUR, 5000),
     "16-at-250": Cell("text", 4 * _FOUR, 250),
-    "16-at-250-trend": Cell("text", 4 * _FOUR, 250, _TREND),
     "16-at-5000": Cell("text", 4 * _FOUR, 5000),
-    "64-at-250": Cell("text", 16 * _FOUR, 250),
     "gossip": Cell("text", _FOUR, 250, {"sync.strategy": "gossip"}),
     "factored": Cell("text", _FOUR, 250, {"sync.strategy": "factored"}),
     "unequal": Cell("text", _UNEQUAL, 250),
     "short": Cell("short text", _FOUR, 250),
-    "1m": Cell("text, 1 M", _FOUR, 250),
     "experts": Cell("experts", _FOUR, 250),
     "vision": Cell("vision", _FOUR, 250),
     "first-peer-at-home": Cell("text", _FOUR, 250, bootstrap_peer_is_at_home=True),

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.convergence.adapter_cells import ADAPTER_CELLS, Alone
-from benchmarks.convergence.adapter_report import arm_name, speed_up, speed_ups
+from benchmarks.convergence.adapter_report import speed_up, speed_ups
 from benchmarks.convergence.adapter_runs import AdapterJob, forecast
 from benchmarks.convergence.drawn_groups import drawn_cells, stored_groups
 from benchmarks.harness.convergence.adapter_cell import AdapterCell
@@ -18,6 +18,8 @@ from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualNetwork
 from benchmarks.worth import report, worth, worth_of
 
 STORED = read_json(RESULTS / "worth")
+FITTED = read_json(Path(__file__).with_name("fitted_speed_ups"))
+"""The mean speed-up of each cell. One with two figures ran with free and with charged merges."""
 LADDER = {1: 1.4, 2: 1.3, 4: 1.24}
 
 
@@ -80,26 +82,22 @@ def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path)
     assert run["time_share"] * cell.steps > 2 * 8.4  # a contribution and a merge, in turn
 
 
+@pytest.mark.parametrize("name", FITTED)
+def test_the_forecast_is_close_to_the_runs_that_it_was_fitted_to(name) -> None:
+    cells = dict(ADAPTER_CELLS)
+    for seed, index in stored_groups(FITTED):
+        cells |= drawn_cells(seed, index)
+    for measured in FITTED[name]:
+        assert forecast(cells[name]) == pytest.approx(measured, rel=0.2)
+
+
 @pytest.mark.parametrize(
-    ("name", "label"),
-    [
-        (name, label)
-        for name, cell in ADAPTER_CELLS.items()
-        for label in ("0.6", "0.7")
-        if arm_name(name, label) in STORED and cell.has_grace and name != "qlora-gossip"
-    ],
+    "name", [name for name, cell in ADAPTER_CELLS.items() if name in STORED and cell.has_grace]
 )
-def test_the_forecast_is_close_to_what_was_measured(name, label) -> None:
+def test_the_forecast_is_close_to_the_stored_runs(name) -> None:
     cell = ADAPTER_CELLS[name]
-    measured = statistics.mean(speed_ups(STORED, arm_name(name, label), cell))
+    measured = statistics.mean(speed_ups(STORED, name, cell))
     assert forecast(cell) == pytest.approx(measured, rel=0.2)
-
-
-@pytest.mark.parametrize(("seed", "index"), stored_groups(STORED))
-def test_the_forecast_holds_for_drawn_groups(seed, index) -> None:
-    for name, cell in drawn_cells(seed, index).items():
-        [measured] = speed_ups(STORED, arm_name(name, "0.6"), cell)
-        assert forecast(cell) == pytest.approx(measured, rel=0.2)
 
 
 @pytest.mark.parametrize("name", ADAPTER_CELLS)
