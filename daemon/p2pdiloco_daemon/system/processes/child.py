@@ -43,7 +43,7 @@ EXIT_S = 10.0
 
 REAP_PERIOD_S = 0.05
 REAP_S = 3.0
-"""The time that the killed processes of a child's group have to give back their memory."""
+"""The time that the killed processes of a child's session have to give back their memory."""
 
 DUMP_S = 0.5
 """The time that a hung process has to write its stacks."""
@@ -180,14 +180,25 @@ class Child[C: DataclassInstance](Connection[C]):
         kill_group(self.process.pid)
 
     async def _reap(self) -> None:
-        """Reaps a dead child's children, such as a learner's ranks, which we have adopted."""
-        # No process is left, or one is stuck in a driver.
-        with suppress(ChildProcessError, TimeoutError):
+        """Reaps what we have adopted from a dead child, such as ranks or an owner's code."""
+        with suppress(OSError):  # A process is stuck in a driver, or no file can be opened.
             async with asyncio.timeout(REAP_S):
-                while True:
-                    # A negative pid stands for any process of that group.
-                    if not os.waitpid(-self.process.pid, os.WNOHANG)[0]:  # noqa: ASYNC222 (no wait)
-                        await asyncio.sleep(REAP_PERIOD_S)
+                while await asyncio.to_thread(_reap_session, self.process.pid):  # noqa: ASYNC110
+                    await asyncio.sleep(REAP_PERIOD_S)
+
+
+def _reap_session(leader: int) -> bool:
+    """Reaps our ended children in that session. Returns whether it had any child of ours.
+
+    Even the last of them may have left us further children. This blocks.
+    """
+    has_found = False
+    for child in psutil.Process().children():
+        with suppress(ProcessLookupError, ChildProcessError):  # It has just been reaped.
+            if os.getsid(child.pid) == leader:
+                has_found = True
+                os.waitpid(child.pid, os.WNOHANG)
+    return has_found
 
 
 def _signal_name(number: int) -> str:

@@ -1,6 +1,7 @@
 """A task's code, in its real process."""
 
 import json
+import os
 import runpy
 import subprocess
 import sys
@@ -264,6 +265,40 @@ process.ask({{"do": "score", "numbers": [0], "completion_ids": [[]]}})
         assert "sleep" in [process.name() for process in family]
         parent.kill()
     wait_until("their end", lambda: not any(map(is_running, family)), 60)
+
+
+ADOPTING_DAEMON = """
+import asyncio, psutil
+from p2pdiloco_daemon.system.kernel import adopt_orphans
+from p2pdiloco_daemon.system.processes.child import start_child
+
+async def main():
+    child = await start_child("the learner", "crashing", 1, 0, None, shares_stderr=True)
+    print(await child.process.wait())
+    await child.close()
+
+adopt_orphans()
+asyncio.run(main())
+print(psutil.Process().children())
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only there does a daemon adopt orphans")
+@pytest.mark.slow
+def test_a_crash_of_its_parent_leaves_the_daemon_no_zombie(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, code = pack_task(tmp_path, FAULTY + "import subprocess; subprocess.Popen(['sleep', '600'])")
+    (tmp_path / "crashing.py").write_text(f"""
+import os
+from pathlib import PosixPath
+from p2pdiloco_daemon.training.rl.user_code.code_process import Code, CodeProcess
+process = CodeProcess({code!r})
+process.start()
+os._exit(7)
+""")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    assert subprocess.check_output([sys.executable, "-c", ADOPTING_DAEMON], text=True) == "7\n[]\n"
 
 
 def test_replaying_histories_calls_the_code_once_for_each_turn(opened: Opener) -> None:
