@@ -2,15 +2,17 @@
 
 `OutputTail` keeps the last words of a child. `usage_of` tells whether one is working, from which
 `Silence` distinguishes a child that hangs from one that is starved by an overloaded machine.
-`stop_process` asks a child to exit, and kills it if it does not.
+`stop_process` asks a child to exit, and kills it if it does not. In a `guarded_group`, a child
+that is not our code ends with this process.
 """
 
 import asyncio
 import logging
 import os
 import signal
-from collections.abc import Callable
-from contextlib import suppress
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import NamedTuple, Protocol
 
 import psutil
@@ -133,6 +135,21 @@ async def stop_process(
             with suppress(ProcessLookupError):
                 process.kill()
             await process.wait()
+
+
+@contextmanager
+def guarded_group() -> Iterator[int]:
+    """Yields the id of a new process group, for the `process_group` of a child. Raises OSError.
+
+    The group is killed after the block, or once this process has died in any way. For that, its
+    leader is a shell that waits for the end of a pipe from this process.
+    """
+    command = ["/bin/sh", "-c", "read _; kill -9 0"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, process_group=0) as guard:
+        try:
+            yield guard.pid
+        finally:
+            kill_group(guard.pid)  # A fork of this process may keep the pipe open.
 
 
 def kill_group(leader: int) -> None:

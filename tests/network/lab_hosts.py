@@ -44,10 +44,10 @@ def put_p2pd_into_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
     spawn = p2pd_module._spawn
 
     async def spawn_there(
-        binary: Path, arguments: Sequence[str], one_thread: bool
+        binary: Path, arguments: Sequence[str], one_thread: bool, group: int
     ) -> asyncio.subprocess.Process:
         ip, *rest = _machine.get().prefix
-        return await spawn(Path(ip), [*rest, str(binary), *arguments], one_thread)
+        return await spawn(Path(ip), [*rest, str(binary), *arguments], one_thread, group)
 
     monkeypatch.setattr(p2pd_module, "_spawn", spawn_there)
     spawn_tunnel = supervisor._spawn

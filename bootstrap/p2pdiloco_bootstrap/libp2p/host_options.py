@@ -151,7 +151,6 @@ def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]
         "hostAddrs": listen,
         # A public host serves p2pd's DHT under either flag, but see `nat/relay.py`.
         "dht" if options.reachability == "public" else "dhtServer": 1,
-        "idleTimeout": "30s",
         "persistentConnMaxMsgSize": 4 << 20,
         "connManager": 1,
         "autonat": int(not is_local),

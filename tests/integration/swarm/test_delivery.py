@@ -68,7 +68,7 @@ def test_the_final_model_reaches_the_owner(
     if comes_first == "member":
         again = start_as_service(node, stack)
         wait_until("its own end", lambda: "no other node could confirm" in again.words())
-        assert again.is_alive and len(again.children()) == 1, "p2pd, and no learner"
+        assert again.is_alive and len(again.children()) == 2, "p2pd and its guard, but no learner"
     else:
         revoke_lease(node.directory)
     stack.callback((first := BootstrapProcess(tmp_path, port=port, spec=ENDING)).end)

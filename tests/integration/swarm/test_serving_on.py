@@ -44,14 +44,14 @@ def test_join_exits_and_a_process_without_a_learner_serves_on(
     stack.callback(revoke_lease, node.directory)
     server = psutil.Process(int(re.findall(r"process (\d+) serves .* 24 h", node.words())[0]))
     wait_until("its page", lambda: tokens_merged(node))
-    (p2pd,) = server.children(recursive=True)
+    guard, p2pd = server.children(recursive=True)
     if cause == "the run goes on":
         assert main(["amend", "--dir", str(tmp_path / "boot"), "--no-end"]) == 0
     if cause == "leave":
         assert main(["leave", "--dir", str(node.directory)]) == 0
     else:
         stack.callback((first := BootstrapProcess(tmp_path, port=port, spec=ENDING)).end)
-    wait_until("its exit", lambda: not (is_running(server) or is_running(p2pd)))
+    wait_until("its exit", lambda: not any(map(is_running, (server, guard, p2pd))))
     if cause == "delivered":
         first.line_starting("the final model")
         assert exported(first.directory, tmp_path / "a") == exported(node.directory, tmp_path / "b")
@@ -66,5 +66,5 @@ def test_a_serving_node_trains_again_if_the_end_is_moved(tmp_path: Path, stack: 
     assert main(["amend", "--dir", str(tmp_path / "boot"), "--no-end"]) == 0
     stack.callback(BootstrapProcess(tmp_path, port=port, spec=ENDING).end)
     wait_until("a new start", lambda: "starts anew to train" in again.words())
-    wait_until("a learner", lambda: len(again.daemon().children()) > 2)
+    wait_until("a learner", lambda: len(again.daemon().children()) > 3)
     assert not is_undelivered(node.directory)

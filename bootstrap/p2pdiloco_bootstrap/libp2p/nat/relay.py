@@ -115,7 +115,7 @@ async def running_relay(
     an announced address back into the home network.
     """
     probe_socket = f"{sockets}probe.sock"
-    probe_arguments = [f"-listen=/unix{probe_socket}", "-noListenAddrs=1", "-idleTimeout=30s"]
+    probe_arguments = [f"-listen=/unix{probe_socket}", "-noListenAddrs=1"]
     for attempt in range(STARTS_MAX):
         async with running_p2pd(arguments, one_thread=True) as daemon:
             async with running_p2pd(probe_arguments):

@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.children import OutputTail, Silence, stop_process
+from p2pdiloco_bootstrap.children import OutputTail, Silence, guarded_group, stop_process
 
 START_TIMEOUT_S = 20.0
 """The time limit of a start, which is fifty times the usual 0.4 s, for a busy or cold machine."""
@@ -117,14 +117,13 @@ class NetworkDaemon:
 async def running_p2pd(
     arguments: Sequence[str], one_thread: bool = False
 ) -> AsyncIterator[NetworkDaemon]:
-    """Runs p2pd for the duration of the block.
+    """Runs p2pd for the duration of the block, and never beyond the life of this process.
 
     Raises UserError if it cannot start, and `DaemonEnded` if it is killed while starting.
     """
-    with importlib.resources.as_file(
-        importlib.resources.files("hivemind.hivemind_cli") / "p2pd"
-    ) as binary:
-        process = await _spawn(binary, arguments, one_thread)
+    resource = importlib.resources.files("hivemind.hivemind_cli") / "p2pd"
+    with importlib.resources.as_file(resource) as binary, guarded_group() as group:
+        process = await _spawn(binary, arguments, one_thread, group)
         daemon = NetworkDaemon(process)
         drain: asyncio.Task[None] | None = None
         try:
@@ -146,7 +145,7 @@ async def running_p2pd(
 
 
 async def _spawn(
-    binary: Path, arguments: Sequence[str], one_thread: bool
+    binary: Path, arguments: Sequence[str], one_thread: bool, group: int
 ) -> asyncio.subprocess.Process:
     environment = os.environ | {"GOLOG_LOG_LEVEL": "error"}
     if one_thread:
@@ -159,7 +158,7 @@ async def _spawn(
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
             env=environment,
-            process_group=0,  # a Ctrl-C in the terminal is for us; we stop p2pd last
+            process_group=group,  # a Ctrl-C in the terminal is for us; we stop p2pd last
         )
     except OSError as error:
         raise UserError(

@@ -29,8 +29,6 @@ from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 PROBE_TIMEOUT_S = 2.0
 """The time limit of a TCP connection to the owner's machine, after which the tunnel is tried."""
-IDLE_TIMEOUT_S = 30
-"""A p2pd exits after this long if its node is killed."""
 QUESTION_BYTES = 8000
 """About the traffic of one question over TCP, most of which is the handshake."""
 
@@ -105,8 +103,8 @@ class RendezvousClient:
     async def _p2pd(self) -> AsyncIterator[P2pdClient]:
         with socket_prefix(self._node_dir.directory / "follow") as sockets:
             path = f"{sockets}p2pd.sock"
-            flags = [f"-listen=/unix{path}", f"-id={self._node_dir.identity_path}"]
-            flags += ["-noListenAddrs=1", f"-idleTimeout={IDLE_TIMEOUT_S}s"]
+            identity_path = self._node_dir.identity_path
+            flags = [f"-listen=/unix{path}", f"-id={identity_path}", "-noListenAddrs=1"]
             async with running_p2pd(flags, one_thread=True):
                 yield P2pdClient(path)
 

@@ -13,7 +13,7 @@ the machine, and their stop. `Restarts` paces their restarts. The rest depends o
     short command        `parent_death.py`
     peer                 the end of its supervisor's pipe
     grammar              `parent_death.py`                   misses a reply's deadline
-    owner's code, vLLM   a `GroupGuard`                      misses a reply's deadline
+    owner's code, vLLM   a `guarded_group`                   misses a reply's deadline
     tunnel               the end of its input                answers no poll (`Silence`)
-    p2pd                 the end of its control connection   answers no poll (`Silence`)
+    p2pd                 a `guarded_group`                   answers no poll (`Silence`)
 """

@@ -6,14 +6,13 @@ This command runs a module as `python -m` does. It binds itself first, because t
 killed during the import of torch, which takes minutes on a busy machine. Only Linux can kill a
 process with its parent. On other systems, the module itself must check for the parent's death.
 
-That does not reach what the child starts in turn. Where the child is not our code, a `GroupGuard`
-kills its whole process group.
+That does not reach what the child starts in turn. A child that is not our code therefore runs in a
+`guarded_group`.
 """
 
 import ctypes
 import os
 import signal
-import subprocess
 import sys
 
 from p2pdiloco_daemon.system.imports import run_child_module
@@ -21,27 +20,6 @@ from p2pdiloco_daemon.system.libraries import prefer_fork
 from p2pdiloco_daemon.system.processes.diagnostics import enable_stack_dumps
 
 _PR_SET_PDEATHSIG = 1
-
-
-class GroupGuard:
-    """Kills the process group that `leader` leads, once this process has died in any way.
-
-    The guard is a shell that waits for the end of a pipe from this process. It joins the leader's
-    group, so that whoever kills that group ends the guard too.
-    """
-
-    def __init__(self, leader: int) -> None:
-        """Starts the guard. Raises OSError."""
-        self._shell = subprocess.Popen(
-            ["/bin/sh", "-c", f"read _; kill -9 -{leader}"],
-            stdin=subprocess.PIPE,
-            process_group=os.getpgid(leader),
-        )
-
-    def close(self) -> None:
-        """Ends the guard, and spares the group."""
-        self._shell.kill()
-        self._shell.communicate()
 
 
 def bound_command(module: str, *arguments: str) -> list[str]:

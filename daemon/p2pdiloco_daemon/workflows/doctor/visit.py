@@ -65,8 +65,6 @@ HANDSHAKES_AT_ONCE = 4
 
 Each needs its own p2pd, since a p2pd with several addresses does not say which one has worked.
 """
-IDLE_TIMEOUT_S = 180
-"""A p2pd exits after this long if the doctor is killed. A visit takes at most half as long."""
 CAPPED_S = 1.0
 """Under an upload cap, all probes together send only what the cap allows in this time."""
 
@@ -136,9 +134,7 @@ async def _visit_with_tunnel(
 @asynccontextmanager
 async def _running(path: str, arguments: Sequence[str]) -> AsyncIterator[P2pdClient]:
     """Runs a p2pd with its control socket at `path`, and yields a client for it."""
-    async with running_p2pd(
-        [f"-listen=/unix{path}", f"-idleTimeout={IDLE_TIMEOUT_S}s", *arguments]
-    ):
+    async with running_p2pd([f"-listen=/unix{path}", *arguments]):
         yield P2pdClient(path)
 
 

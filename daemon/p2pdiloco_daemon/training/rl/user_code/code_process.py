@@ -30,8 +30,8 @@ from pydantic import BaseModel, JsonValue, ValidationError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Message
 from p2pdiloco.tasks.rl.environments import EnvironmentFailed
-from p2pdiloco_bootstrap.children import kill_group
-from p2pdiloco_daemon.system.processes.parent_death import GroupGuard, bound_command
+from p2pdiloco_bootstrap.children import guarded_group
+from p2pdiloco_daemon.system.processes.parent_death import bound_command
 
 LOAD_S = 90.0
 """The timeout for loading the file. On a busy machine, importing TRL takes most of this time."""
@@ -170,9 +170,9 @@ class _Child:
             ours, theirs = socket.socketpair()
             self._channel = stack.enter_context(ours)
             with theirs:
-                self._process = _spawn(code, home, theirs.fileno(), self._trace.fileno())
+                group = stack.enter_context(guarded_group())
+                self._process = _spawn(code, home, group, theirs.fileno(), self._trace.fileno())
             stack.callback(self._kill)
-            stack.callback(GroupGuard(self._process.pid).close)
             self._resources = stack.pop_all()
 
     def is_idle(self) -> bool:
@@ -233,12 +233,14 @@ class _Child:
         self._resources.close()
 
     def _kill(self) -> None:
-        kill_group(self._process.pid)
+        self._process.kill()
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(GRACE_S)
 
 
-def _spawn(code: Code, home: str, channel_fd: int, trace_fd: int) -> subprocess.Popen[bytes]:
+def _spawn(
+    code: Code, home: str, group: int, channel_fd: int, trace_fd: int
+) -> subprocess.Popen[bytes]:
     output = 2 if code.shows_prints else subprocess.DEVNULL  # Descriptor 2 is our stderr.
     arguments = map(str, (channel_fd, trace_fd, code.memory_mb))
     return subprocess.Popen(
@@ -249,7 +251,7 @@ def _spawn(code: Code, home: str, channel_fd: int, trace_fd: int) -> subprocess.
         pass_fds=(channel_fd, trace_fd),
         cwd=home,
         env=_environment(home),
-        process_group=0,  # In a group of its own, it can be killed with all that it starts.
+        process_group=group,  # Whatever the code starts is killed with this group.
     )
 
 

@@ -17,7 +17,7 @@ import shutil
 import subprocess
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import asdict
 from functools import cached_property
 from pathlib import Path
@@ -33,9 +33,8 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.rollout import sampling
 from p2pdiloco.rollout.request import Running
-from p2pdiloco_bootstrap.children import process_tree
+from p2pdiloco_bootstrap.children import guarded_group, process_tree
 from p2pdiloco_daemon.system.kernel import memfd_create
-from p2pdiloco_daemon.system.processes.parent_death import GroupGuard
 
 START_S = 1200.0
 """A first start compiles the model, which takes minutes."""
@@ -75,7 +74,7 @@ class Server:
         _lay_out(directory)
         self._directory = directory
         self._log = directory / "vllm.log"
-        with self._log.open("wb") as log:
+        with self._log.open("wb") as log, ExitStack() as stack:
             self._process = subprocess.Popen(
                 [*command, *_OPTIONS],
                 cwd=directory,
@@ -83,8 +82,9 @@ class Server:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
+                process_group=stack.enter_context(guarded_group()),
             )
-        self._guard = GroupGuard(os.getpid())  # The worker's process leads its group.
+            self._group = stack.pop_all()
         self._family = set(process_tree(self._process.pid))
         """The server's processes. They are recorded early, since they cannot be found once it has
         died."""
@@ -180,7 +180,7 @@ class Server:
         for process in self._family:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
-        self._guard.close()
+        self._group.close()
         self._process.wait()
         psutil.wait_procs(self._family, _EXIT_S)  # until their VRAM is free
         for descriptor in (self._handle, *(fd for _, fd in self._adapters)):
