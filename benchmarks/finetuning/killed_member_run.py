@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.finetuning.mixed_bases_run import payload_scale
+from benchmarks.harness.convergence.adapter_cell import REAL_VALUES
 from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER
 from benchmarks.harness.shared_decoding import shared_decoding
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
@@ -25,7 +25,7 @@ from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.node import STOPPED
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.ledger import Totals
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco.tasks.chat import ChatTask
@@ -69,14 +69,14 @@ class SimulatedRun:
         self._swarm = VirtualSwarm(directory / "nodes", spec, anchors, spec.seed)
         self._swarm.save_period_s = SAVE_PERIOD_S
         self._swarm.charges_merges = True
-        self._swarm.network.payload_scale = payload_scale(spec)
+        self._swarm.network.payload_scale = _payload_scale(spec)
 
     def task(self) -> ChatTask:
         return ChatTask(self._spec, RunFiles.in_directory(self._directory))
 
     def play(self) -> tuple[dict[str, Any], list[Vector]]:
         """Returns the run's figures and its final model."""
-        slowest_pull = timing.PULL_BYTES_PER_S_MIN / payload_scale(self._spec)
+        slowest_pull = timing.PULL_BYTES_PER_S_MIN / _payload_scale(self._spec)
         with patch.object(timing, "PULL_BYTES_PER_S_MIN", slowest_pull), shared_decoding():
             return self._swarm.play(self._scenario)
 
@@ -157,3 +157,9 @@ class SimulatedRun:
     def _tokens(self, token_fragments: int) -> int:
         """Converts from the unit of a ledger, which counts each token once for each fragment."""
         return round(token_fragments / self._spec.sync.num_fragments)
+
+
+def _payload_scale(spec: RunSpec) -> float:
+    """Returns how many times larger the adapter is for which the links are meant."""
+    assert spec.genesis and spec.adapter
+    return REAL_VALUES / spec.genesis.num_parameters * spec.adapter.rank / AdapterSpec().rank

@@ -45,16 +45,6 @@ class Takeover:
     shortfall: float
 
 
-@dataclass(frozen=True, slots=True)
-class Churn:
-    """`share` of the members' tokens is merged once all are back. `scoring` is the share that they
-    trained during scores, for which a real learner stops."""
-
-    world: World
-    share: float
-    scoring: float
-
-
 class Forger:
     """A member with a rewritten program. Beside its node, which follows the run, it signs merges
     that never took place with ten keys, and keeps every limit that a record can be held to."""
@@ -184,18 +174,21 @@ def simulate_takeover(
     return Takeover(world, num_ruined, max(0.0, 1 - trained / (world.swarm.end_tokens or 1)))
 
 
-def simulate_churn(seed: int, is_robust: bool = True, online_s: float = ONLINE_S) -> Churn:
-    """Four honest members come and go, by kills or in order, and are partitioned twice."""
-    rng, world = random.Random(seed), new_members(seed, is_robust)
+def simulate_churn(seed: int) -> float:
+    """Four honest members come and go, by kills or in order, and are partitioned twice.
+
+    Returns the share of their tokens that is merged once all are back.
+    """
+    rng, world = random.Random(seed), new_members(seed)
     members = [machine for machine in world.machines.values() if not machine.is_observer]
     schedule: list[tuple[float, faults.Fault]] = []
-    total_s = NUM_SESSIONS * online_s
+    total_s = NUM_SESSIONS * ONLINE_S
     for machine in members:
-        at = rng.expovariate(1 / online_s)
+        at = rng.expovariate(1 / ONLINE_S)
         while at < total_s:
-            away_s = min(rng.expovariate(1 / (2 * online_s)), total_s - at)
+            away_s = min(rng.expovariate(1 / (2 * ONLINE_S)), total_s - at)
             schedule.append((at, rng.choice((faults.Crash, faults.Leave))(machine.name, away_s)))
-            at += away_s + rng.expovariate(1 / online_s)
+            at += away_s + rng.expovariate(1 / ONLINE_S)
     for begins in (rng.uniform(0, total_s / 3), rng.uniform(total_s / 2, total_s * 5 / 6)):
         cut_off = rng.choice(members).name
         schedule.append((begins, faults.Partition((cut_off,), rng.uniform(5, 60))))
@@ -205,7 +198,7 @@ def simulate_churn(seed: int, is_robust: bool = True, online_s: float = ONLINE_S
     heads = world.node(members[0].name).state.heads
     trained = sum(m.learner.steps_total * m.learner.tokens_per_step for m in members)
     merged = sum(head.tokens_total for head in heads) / len(heads)
-    return Churn(world, merged / trained, world.model_checks.tokens_while_evaluating / trained)
+    return merged / trained
 
 
 def new_members(seed: int, is_robust: bool = True, strategy: str = "defaults") -> World:

@@ -1,4 +1,4 @@
-"""Makes daemons log their merges and states.
+"""Makes daemons log their states.
 
 Like the baselines, they do not evaluate during the run. Nothing else that they decide changes.
 """
@@ -10,26 +10,19 @@ from unittest.mock import patch
 from benchmarks.links.probe import Probe
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.replica import Replica
-from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco_daemon.member.workloads import serving
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
-from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import Rounds
 
 
 @contextmanager
 def recording() -> Iterator[None]:
     """Applies to the daemons of a forkserver that is started inside the block."""
     put = Replica.put
-    commit = Rounds.commit
 
     def logged_put(self: Replica, state: FragmentState) -> None:
         put(self, state)
         probe = Probe.inherited()
         probe.log("state", fragment=state.fragment, version=state.version, digest=state.digest)
-
-    def logged_commit(self: Rounds, record: Record) -> None:
-        commit(self, record)
-        Probe.inherited().log("merge", fragment=record.fragment, version=record.version)
 
     trains = property(lambda _: Probe.inherited().trains)
     with (
@@ -38,6 +31,5 @@ def recording() -> Iterator[None]:
         # A learner that only adds noise has no base, so a rollout worker loads its own.
         patch.object(serving.ServingWorkload, "_shares_learners_process", trains),
         patch.object(Replica, "put", logged_put),
-        patch.object(Rounds, "commit", logged_commit),
     ):
         yield

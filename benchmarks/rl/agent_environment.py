@@ -1,10 +1,10 @@
-"""The task of `benchmarks.rollouts.coding_agent`, as an environment of real daemons.
+"""The task of `benchmarks.rl.coding_agent`, as an environment of real daemons.
 
 An owner's code could not give the same prompt and turns, so the task takes the place of a built-in
 environment, in the nodes of `benchmarks.rl.war` only.
 """
 
-from benchmarks.rollouts.coding_agent import Renames, Session
+from benchmarks.rl.coding_agent import Renames, Session
 from p2pdiloco.registry import ENVIRONMENTS
 from p2pdiloco.tasks.rl.environments import Ended
 

@@ -15,7 +15,7 @@ from peft import LoraConfig
 from transformers import AutoModelForCausalLM, TrainerCallback, set_seed
 from trl import GRPOConfig, GRPOTrainer
 
-from benchmarks.rl.two_nodes import Goal, Trained, never
+from benchmarks.rl.two_nodes import Goal, Trained
 from p2pdiloco.models.hardware.accelerators import has_native_bf16
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.rules import limits_of, loss_rules_of, rl_of
@@ -50,8 +50,8 @@ def train(
     code: Path,
     prompts: Path,
     num_generations: int,
-    tokenizer: Any = None,
-    goal: Goal = never,
+    tokenizer: Any,
+    goal: Goal,
 ) -> Trained:
     """Trains by a resolved spec, in bf16 if the CPU has it. A generation has a step's trajectories
     and H optimizer steps. Tools need a `tokenizer` with a response template."""
@@ -116,6 +116,4 @@ def train(
         trainer.train()
     ends = slice(spec.sync.inner_steps - 1, None, spec.sync.inner_steps)
     cpu_s, wall_s = (dict(enumerate(each[ends], 1)) for each in (progress.cpu_s, progress.wall_s))
-    model = trainer.accelerator.unwrap_model(trainer.model, keep_fp32_wrapper=False)  # no autocast
-    model = model.float().merge_and_unload()
-    return Trained(model, num_generations, progress.rewards, cpu_s, wall_s)
+    return Trained(progress.rewards, cpu_s, wall_s)

@@ -1,7 +1,7 @@
-"""Trains an rl run on two learners that take turns in one process, with payloads of one density.
+"""Trains an rl run on two learners that take turns in one process, with dense payloads.
 
 Engine, inner loop, codecs, error buffers and merge are the product's. There is no daemon, so no
-timing decides who learns from what, and two runs of one seed differ by their payloads alone.
+timing decides who learns from what.
 """
 
 import time
@@ -16,9 +16,9 @@ from transformers import PreTrainedModel
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.optim.merge import Vector, norm
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.replica import Replica, replica_of
-from p2pdiloco.planning.link_budget import DENSE, merge_density
+from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Contributor
 from p2pdiloco.protocol.trust.merge_limits import next_norm_limit
@@ -39,18 +39,6 @@ LIMITS = Limits(cache_bytes=1 << 30)
 
 
 @dataclass
-class Curves:
-    """One figure for each step."""
-
-    rewards: list[float] = field(default_factory=list)
-    density: list[float] = field(default_factory=list)
-    """The share of a contribution's values that are not zero."""
-    num_bytes: list[float] = field(default_factory=list)
-    unmerged: list[float] = field(default_factory=list)
-    """The distance of the model from the sum of all outer gradients, over that sum's norm."""
-
-
-@dataclass
 class _Learner:
     name: PeerId
     loop: RlLoop
@@ -65,9 +53,9 @@ class _Learner:
         self.loop.read_fragment(0, local := np.empty_like(anchor))
         return local
 
-    def offer(self, replica: Replica, round_id: RoundId, local: Vector, density: float) -> bytes:
+    def offer(self, replica: Replica, round_id: RoundId, local: Vector) -> bytes:
         step, errors = round_id.version - 1, self.errors
-        sent = replica.encode_with_error(0, step, local, errors.error, density, errors.lookahead)
+        sent = replica.encode_with_error(0, step, local, errors.error, DENSE, errors.lookahead)
         errors.offer(round_id, self.loop.tokens[0], sent)
         return sent.payload
 
@@ -77,14 +65,14 @@ class _Learner:
 
 
 class Lockstep:
-    def __init__(self, spec: RunSpec, files: RunFiles, genesis: Vector, density: float) -> None:
-        self.curves = Curves()
+    def __init__(self, spec: RunSpec, files: RunFiles, genesis: Vector) -> None:
+        self.rewards: list[float] = []
+        """The mean of each step."""
         self._task, fragments = open_task(spec, files), fragments_of(spec)
-        self._spec, self._files, self._density = spec, files, density
+        self._spec, self._files = spec, files
         self._replica = replica_of(spec, fragments)
         self._replica.put(make_state(0, 0, genesis, NO_MOMENTUM))
         self._anchor, self._norm_limit = genesis, 0.0
-        self._genesis, self._learnt = genesis, np.zeros_like(genesis)
         trained = self._task.model()
         self._learners = [
             _Learner(PeerId(str(index)), RlLoop(trained, shares_of(spec), spec, fragments))
@@ -93,17 +81,17 @@ class Lockstep:
 
     def train(self, num_steps: int) -> None:
         """Trains for so many further steps."""
-        spec, first = self._files.localized(self._spec), len(self.curves.rewards)
+        spec, first = self._files.localized(self._spec), len(self.rewards)
         engine = Engine(self._task.policy().eval(), LIMITS, time.process_time)
         with open_rl_task(self._spec, self._files) as task:
             for step in range(first, first + num_steps):
                 engine.swap(self._weights(), step)
                 episodes = play_step(engine, rulebook_of(spec, task_key(spec), step, task))
                 assert not any(each.has_failed for each in episodes)
-                self.curves.rewards.append(fmean(each.reward for each in episodes))
+                self.rewards.append(fmean(each.reward for each in episodes))
                 self._merge(step, self._learn(step, episodes))
-                newest = {name: round(each[-1], 3) for name, each in vars(self.curves).items()}
-                print(f"step {step}, {time.process_time():.0f} core-seconds, {newest}", flush=True)
+                spent = f"{time.process_time():.0f} core-seconds"
+                print(f"step {step}, {spent}, reward {self.rewards[-1]:.3f}", flush=True)
 
     def model(self) -> PreTrainedModel:
         """Returns a model with the weights of the newest merge."""
@@ -123,21 +111,15 @@ class Lockstep:
         return [learner.learn(step, self._anchor, share) for learner, share in pairs]
 
     def _merge(self, step: int, weights: Sequence[Vector]) -> None:
-        replica, round_id, density = self._replica, RoundId(0, step + 1, 0, 0), self._density
+        replica, round_id = self._replica, RoundId(0, step + 1, 0, 0)
         pairs = zip(self._learners, weights, strict=True)
-        payloads = [learner.offer(replica, round_id, local, density) for learner, local in pairs]
+        payloads = [learner.offer(replica, round_id, local) for learner, local in pairs]
         deltas = [replica.check_contribution(0, each) for each in payloads]
         parts = [learner.part for learner in self._learners]
-        cut_to = DENSE if density == DENSE else merge_density(density, len(parts))
-        merge = make_merge(replica, round_id, deltas, parts, cut_to, self._norm_limit, None)
+        merge = make_merge(replica, round_id, deltas, parts, DENSE, self._norm_limit, None)
         replica.put(merge.state)
         for learner, part in zip(self._learners, parts, strict=True):
             learner.errors = learner.errors.after(round_id, part.tokens, merge.delta, 0.0)
         if merge.norm:
             self._norm_limit = next_norm_limit(merge.norm, self._norm_limit)
-        self._learnt += self._anchor - np.mean(weights, axis=0)
         self._anchor = merge.state.anchor
-        unmerged = self._learnt - (self._genesis - self._anchor)
-        self.curves.unmerged.append(norm(unmerged) / (norm(self._learnt) or 1.0))
-        self.curves.density.append(fmean(np.count_nonzero(d[:]) / d.shape[0] for d in deltas))
-        self.curves.num_bytes.append(fmean(map(len, payloads)))

@@ -2,8 +2,8 @@
 
     python -m benchmarks.rl.race FOLDER ARM ... [--seed 1] [--steps N]
 
-The run is that of `benchmarks.rl.agent`, whose FOLDER keeps the warm start. Each member, and TRL,
-is pinned to a core of its own, so this needs Linux and two idle cores.
+The run is that of `p2pdiloco demo --task agent`, and FOLDER keeps its warm start. Each member, and
+TRL, is pinned to a core of its own, so this needs Linux and two idle cores.
 
     one, two     so many real daemons
     trl          `GRPOTrainer`, with the same file of tools, rows and settings
@@ -27,11 +27,12 @@ import torch
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from benchmarks.rl import two_nodes
-from benchmarks.rl.agent import NUM_STEPS, NUM_TASKS, Bench
+from benchmarks.rl.orders_bench import Bench
 from benchmarks.rl.step_size import REWARD
 
 OUTPUT = RESULTS / "rl_race"
 ARMS = ("one", "two", "trl")
+NUM_STEPS = 16
 
 type Result = dict[str, Any]
 
@@ -104,7 +105,7 @@ def main() -> None:
     if "two" in given.arms and len(os.sched_getaffinity(0)) < 2:
         parser.error("the arm two needs two cores")
     torch.set_num_threads(1)
-    bench = Bench(given.folder, given.seed, NUM_TASKS)
+    bench = Bench(given.folder, given.seed)
     for arm in given.arms:
         part = f"seed {given.seed}, {arm}"
         found = measure(bench, arm, given.steps)

@@ -2,9 +2,9 @@
 
     python -m benchmarks.rl.step_size FOLDER GROWTH ... [--seed 1] [--rate 1]
 
-The run is that of `benchmarks.rl.agent`, whose FOLDER keeps the warm start. Two learners take turns
-in one process, and send all values. A step has GROWTH times the run's prompts, in GROWTH times its
-minibatches, so an update keeps its size. `--rate` multiplies the learning rate.
+The run is that of `p2pdiloco demo --task agent`, and FOLDER keeps its warm start. Two learners take
+turns in one process, and send all values. A step has GROWTH times the run's prompts, in GROWTH
+times its minibatches, so an update keeps its size. `--rate` multiplies the learning rate.
 
 Every arm is evaluated after the same numbers of samples, those at which a fourfold step ends, on
 the same held-out tasks with the same noise, beginning with the second such step. A run stops at the
@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
-from benchmarks.rl.agent import Bench
+from benchmarks.rl.orders_bench import Bench
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.rules import rl_of
 
@@ -49,11 +49,11 @@ def measure(bench: Bench, spec: RunSpec) -> Result:
     run.train(num_steps)
     for samples in range(2 * EVALUATION_SAMPLES, SAMPLES_MAX + 1, EVALUATION_SAMPLES):
         run.train(num_steps)
-        unseen.append(bench.unseen(run.model()))
+        unseen.append(bench.unseen(run.model(), NUM_TASKS))
         print(f"{samples} samples: {unseen[-1]:.3f}", flush=True)
         if unseen[-1] >= REWARD:
             break
-    return {"unseen": unseen, "rewards": run.curves.rewards}
+    return {"unseen": unseen, "rewards": run.rewards}
 
 
 def samples_to_reward(unseen: list[float]) -> float | None:
@@ -86,7 +86,7 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=OUTPUT)
     given = parser.parse_args()
     torch.set_num_threads(1)
-    bench = Bench(given.folder, given.seed, NUM_TASKS)
+    bench = Bench(given.folder, given.seed)
     for growth in given.growths:
         spec = grown(bench.spec, growth, given.rate)
         part = f"step x{growth}, rate x{given.rate:g}, seed {given.seed}"

@@ -1,4 +1,4 @@
-"""Trains a run that has code of its own on real daemons, usually two, and times them."""
+"""Trains a run that has code of its own on one or two real daemons, and times them."""
 
 import time
 from collections import defaultdict
@@ -6,20 +6,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from statistics import fmean
-from typing import Any
 
 import psutil
 
-from benchmarks.harness.launchers import EXECUTED, Launcher
-from benchmarks.harness.reporting import machine
+from benchmarks.harness.launchers import Launcher
 from benchmarks.harness.swarm import Swarm
-from p2pdiloco.models.run_model import set_weights
-from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import RunFiles
-from p2pdiloco.tasks import open_task
-from p2pdiloco.tasks.rl.rules import rl_of
-from p2pdiloco_daemon.workflows.export.saved_models import newest_states
 
 NODES = ("node-1", "node-2")
 POLL_S = 1.0
@@ -31,14 +22,8 @@ type Goal = Callable[[list[float]], bool]
 """Says from the steps' mean rewards whether the training may end early."""
 
 
-def never(_rewards: list[float]) -> bool:
-    return False
-
-
 @dataclass(frozen=True)
 class Trained:
-    model: Any
-    num_steps: int
     rewards: list[float]
     """The mean of each step."""
     cpu_s: dict[int, float]
@@ -52,22 +37,8 @@ class Trained:
         first, last = min(self.cpu_s), max(self.cpu_s)
         return (self.cpu_s[last] - self.cpu_s[first]) / (last - first)
 
-    def figures(self, spec: RunSpec) -> dict[str, Any]:
-        per_step = rl_of(spec).num_groups_min * rl_of(spec).group_size
-        return {
-            "machine": machine(),
-            "samples": self.num_steps * per_step,
-            "samples_per_core_s": per_step / self.step_cpu_s,
-            "rewards": self.rewards,
-        }
 
-
-def train(
-    swarm: Swarm,
-    num_steps: int,
-    launchers: Sequence[Launcher] = (EXECUTED, EXECUTED),
-    goal: Goal = never,
-) -> Trained:
+def train(swarm: Swarm, num_steps: int, launchers: Sequence[Launcher], goal: Goal) -> Trained:
     """Lets a node join with each launcher, and leave after these steps. Fails if one is blamed."""
     spec = swarm.first.spec
     assert spec.code_digest
@@ -75,12 +46,7 @@ def train(
         swarm.join(name, "--allow-code", spec.code_digest, "--threads=1", launcher=launcher)
     shares, cpu_s, wall_s = _watch(swarm, num_steps, goal)
     swarm.leave()
-    directories = [node.directory for node in swarm.nodes.values()]
-    states = (newest_states(spec, fragments_of(spec), each)[0] for each in directories)
-    state = max(states, key=lambda each: each.version)
-    model = open_task(spec, RunFiles.in_directory(swarm.first.directory)).model()
-    set_weights(model, spec, [state.anchor])
-    return Trained(model, state.version, _mean_rewards(shares), cpu_s, wall_s)
+    return Trained(_mean_rewards(shares), cpu_s, wall_s)
 
 
 def _watch(

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from pydantic import JsonValue
 
-from benchmarks.rl import agent_environment, review_code, tool_code
-from benchmarks.rollouts import agent_policy
-from benchmarks.rollouts.review import LIMITS, MODEL, MODULES, REQUESTS, functions_of, source_text
+from benchmarks.rl import agent_environment, agent_policy, review_code, tool_code
+from benchmarks.rl.coding_agent import LIMITS
+from benchmarks.rollouts.model_and_text import MODEL, MODULES, functions_of, source_text
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.recipes import fine_tuning, for_rl
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
@@ -22,6 +22,7 @@ NUM_ROWS = 64
 SEED = 0
 CODE_FILE = "environment.py"
 PROMPTS_FILE = "prompts.jsonl"
+REQUESTS = ("Explain what this function does.", "Write this function again, with type hints.")
 NUM_RESULTS = 16
 """The tool results of one task, among which the calls select."""
 TOKEN_CHARS_MAX = 8
@@ -94,7 +95,7 @@ class Prose(Workload):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CodingAgent(Workload):
-    """The agent of `benchmarks.rollouts.drafts`, with its task, adapter and limits."""
+    """The task of `coding_agent.py`, played with the adapter of `agent_policy.py`."""
 
     num_groups: int = 1
     num_turns: int = LIMITS.turns_max

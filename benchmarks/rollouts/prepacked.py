@@ -25,7 +25,7 @@ import psutil
 import torch
 
 from benchmarks.harness.reporting import RESULTS, machine, table, write
-from benchmarks.rollouts.review import MODEL, load, source_text
+from benchmarks.rollouts.model_and_text import MODEL, load, source_text
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Request

@@ -2,9 +2,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from benchmarks.rollouts.agent_policy import PRACTICE
-from benchmarks.rollouts.coding_agent import TURNS_PER_EDIT, Edit, Renames, Session
-from benchmarks.rollouts.drafts import LONG_AGENT
+from benchmarks.rl.agent_policy import PRACTICE
+from benchmarks.rl.coding_agent import TURNS_PER_EDIT, Edit, Renames, Session
 from p2pdiloco.data.records import Message
 from p2pdiloco.tasks.rl.environments import Completion, Ended, Replied
 
@@ -50,7 +49,3 @@ def test_wrong_calls_are_answered_and_earn_nothing(call: Message) -> None:
     *replies, end = play(Session([EDIT]), [call] * TURNS_PER_EDIT)
     assert all(isinstance(each, Replied) and each.messages[0]["role"] == "tool" for each in replies)
     assert end == Ended(0.0)
-
-
-def test_a_long_trajectory_asks_for_no_function_twice() -> None:
-    assert len({edit.function for edit in LONG_AGENT.edits(0)}) == LONG_AGENT.num_edits

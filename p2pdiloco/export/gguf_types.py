@@ -47,11 +47,7 @@ GGUF_TYPES = {
     "q5_0": GgufType(bits=5.5, head_type="q5_1", head_bits=6),
     "q4_0": GgufType(bits=4.5, head_type="q8_0", head_bits=8.5),
 }
-"""The types under llama.cpp's names, from the most accurate to the smallest.
-
-In `benchmarks.finetuning.gguf_accuracy`, q4_0 costs a model of 135 M parameters about one point of
-accuracy beside Q4_K_M, and q5_0 half a point.
-"""
+"""The types under llama.cpp's names, from the most accurate to the smallest."""
 
 
 def estimated_bytes(kind: str, num_parameters: int, num_head_parameters: int) -> int:

@@ -122,8 +122,6 @@ class ModelChecks:
         self.ruined: set[str] = set()
         """The digests of the records that were made to ruin the model."""
         self.num_trials = 0
-        self.tokens_while_evaluating = 0.0
-        """The tokens that real learners would not have trained, because they were evaluating."""
         self.failing: Counter[PeerId] = Counter()
         """How many of each machine's next evaluations fail."""
 
@@ -133,11 +131,6 @@ class ModelChecks:
         if isinstance(action, actions.DropFallback):
             disk.fallback = None
         elif isinstance(action, actions.EvaluateModel):
-            if not machine.is_observer:
-                learner = machine.learner
-                self.tokens_while_evaluating += (
-                    EVALUATION_S / learner.step_s * learner.tokens_per_step
-                )
             evaluation = self._evaluate(machine)
             world.compute(machine, EVALUATION_S, partial(self._report, machine, evaluation))
         else:

@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from typing import Any
 
 import sentencepiece
 from transformers import GemmaTokenizer, PreTrainedTokenizerBase
@@ -20,11 +19,6 @@ TEMPLATE = (
     "{% for m in messages %}{{ m.role }}:\n{{ m.content }}{{ eos_token }}{% endfor %}"
     "{% if add_generation_prompt %}assistant:\n{% endif %}"
 )
-CHANGES: dict[str, dict[str, Any]] = {
-    "gemma2": {"query_pre_attn_scalar": 32},
-    "granitemoehybrid": {"mamba_chunk_size": 32},
-}
-"""llama.cpp assumes the first, as published models have it. The second saves time."""
 
 
 def write_tokenizer(model_type: str, folder: Path) -> PreTrainedTokenizerBase:
@@ -58,9 +52,7 @@ def write_tokenizer(model_type: str, folder: Path) -> PreTrainedTokenizerBase:
 def write_inputs(model_type: str, folder: Path) -> RunSpec:
     (base := folder / "base").mkdir()
     sizes = {"vocab_size": len(write_tokenizer(model_type, base)), "initializer_range": 0.15}
-    FAMILIES[model_type].model(**sizes, **CHANGES.get(model_type, {})).save_pretrained(base)
-    with editing(base / "generation_config.json") as settings:
-        settings["temperature"] = 0
+    FAMILIES[model_type].model(**sizes).save_pretrained(base)
     rows = (json.dumps({"question": question, "answer": answer}) for question, answer in SUMS)
     (sums := folder / "sums.jsonl").write_text("\n".join(rows))
     data = DataSpec(source="files", paths=(str(sums),))

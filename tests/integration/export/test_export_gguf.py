@@ -182,11 +182,11 @@ def test_the_advised_commands_fetch_the_tested_commit_and_not_the_newest(
     assert gguf_converter._find_script().read_text() == "tested"
 
 
-def test_the_manual_names_the_commit_that_was_measured() -> None:
+def test_the_manual_names_the_commit_that_was_tested() -> None:
     manual = Path(__file__).parents[3] / "docs"
     commit = gguf_converter.TESTED_COMMIT
     assert f"checkout {commit}" in (manual / "how-to/ollama.md").read_text()
-    assert f"llama.cpp's commit {commit[:7]}" in (manual / "measurements.md").read_text()
+    assert f"llama.cpp's commit {commit[:7]}" in (manual / "reference/tested.md").read_text()
 
 
 needs_converter = pytest.mark.skipif(

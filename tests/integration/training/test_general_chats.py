@@ -1,6 +1,5 @@
 """Which runs have the general chats, how they are rendered, and what leaves the machine."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -19,8 +18,6 @@ from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 from p2pdiloco_daemon.workflows.export.checkpoint import _general_chats
 from p2pdiloco_daemon.workflows.export.saved_models import Exported
 from tests.integration.training.test_evaluation_child import Run
-
-MIX_FILE = Path(__file__).parents[3] / "benchmarks/finetuning/forgetting_mix.jsonl"
 
 
 @pytest.fixture(scope="module")
@@ -113,8 +110,3 @@ def test_a_card_has_the_general_answers_of_exactly_its_weights(run: Run, tmp_pat
     shown = _general_chats(tmp_path, Exported(()), run.trained)
     assert shown.losses == general.words
     assert _general_chats(tmp_path, Exported(()), run.base) is None
-
-
-def test_the_benchmark_does_not_train_on_what_it_measures() -> None:
-    mixed = {json.loads(line)["question"] for line in MIX_FILE.read_text().splitlines()}
-    assert mixed.isdisjoint(chat.question for chat in general_chats())

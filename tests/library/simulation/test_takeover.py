@@ -50,7 +50,7 @@ def test_the_same_attacks_take_a_run_that_is_not_robust(attack: str) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [1, 2])
 def test_members_that_come_and_go_agree_and_name_nobody(seed: int) -> None:
-    assert simulate_churn(seed).share > 0.5
+    assert simulate_churn(seed) > 0.5
 
 
 def left_alone(

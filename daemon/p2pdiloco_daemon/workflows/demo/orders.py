@@ -50,10 +50,6 @@ TOOLLESS_REWARD = 1 / len(WORDS["city"].split())
 
 Every field has the same number of values, and they are equally likely.
 """
-CHANCE_REWARD = TOOLLESS_REWARD / len(QUESTIONS)
-"""The reward of naming a random value of a random field."""
-UNGUIDED_REWARD = 1 / len(QUESTIONS)
-"""The best reward when using the tools but ignoring the question, as the demonstrations do."""
 
 
 def orders_draft() -> RunSpec:

@@ -9,37 +9,29 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from safetensors.torch import load_file, save_file
 from torch.optim.lr_scheduler import LinearLR
 from transformers import PreTrainedModel
 
-from benchmarks.rollouts.coding_agent import TOOLS, Renames
-from benchmarks.rollouts.review import load, rules_of
+from benchmarks.rl.coding_agent import LIMITS, TOOLS, Renames
+from benchmarks.rollouts.model_and_text import load
 from p2pdiloco.data.records import Example, Message
 from p2pdiloco.learn.loss import target_loss
+from p2pdiloco.learn.text import HubTokenizer
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.recipes.current import LORA_LEARNING_RATE
-from p2pdiloco.rollout.backend import overwrite_weights
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import AdapterSpec
+from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
+from p2pdiloco.tasks.rl.checks import RolloutConfig
+from p2pdiloco.tasks.rl.conversation import Policy
+from p2pdiloco.tasks.rl.model_formats import ChatFormat
 
 ADAPTER = AdapterSpec(rank=16)
 STEPS = 24
 PRACTICE = Renames(("colorsys", "difflib", "gettext", "inspect", "locale", "operator", "pydoc"), 2)
 CACHE = Path.home() / ".cache" / "p2pdiloco-benchmarks" / "coding-agent"
-
-
-def load_agent(source: str, adapter_file: Path) -> tuple[PreTrainedModel, Prompter]:
-    """Trains the adapter unless the file has it."""
-    model, prompter = load(source)
-    add_adapter(model, ADAPTER, seed=0)
-    if not adapter_file.exists():
-        _practise(model, source, prompter)
-        save_file({k: v.detach() for k, v in trained_parameters(model).items()}, adapter_file)
-    overwrite_weights(model, load_file(adapter_file))
-    return model, prompter
 
 
 def cached_adapter(source: str) -> Path:
@@ -68,7 +60,7 @@ def _practise(model: PreTrainedModel, source: str, prompter: Prompter) -> None:
 
 
 def _ideal_trajectory(source: str, prompter: Prompter, seed: int) -> Example:
-    rules = rules_of(source, prompter, PRACTICE, seed)
+    rules = _practice_rules(source, prompter, seed)
     playing = rules.conversation(0)
     is_target: list[bool] = []
     for edit in PRACTICE.edits(rules.tasks.environment_seed(0)):
@@ -78,6 +70,19 @@ def _ideal_trajectory(source: str, prompter: Prompter, seed: int) -> Example:
             playing.answered([Token(token, 0.0, 0) for token in tokens])
     assert playing.episode and playing.episode.reward == 1, "the tools refuse the ideal calls"
     return Example(np.array(playing.tokens), np.array(is_target))
+
+
+def _practice_rules(source: str, prompter: Prompter, seed: int) -> RolloutConfig:
+    """Returns the rules of one trajectory."""
+    return RolloutConfig(
+        tasks=StepTasks("drafts", seed, SHARED, 1, 1),
+        task=PRACTICE,
+        tokenizer=HubTokenizer(source),
+        policy=Policy(temperature=1.0, stop_tokens=prompter.end_tokens),
+        limits=LIMITS,
+        versions=frozenset({0}),
+        format=ChatFormat(prompter),
+    )
 
 
 def _tokens_of(answer: Message, prompter: Prompter) -> list[int]:

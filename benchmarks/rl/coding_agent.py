@@ -14,10 +14,12 @@ from typing import Any, cast
 
 from pydantic import JsonValue
 
-from benchmarks.rollouts.review import MODULES, functions_of
+from benchmarks.rollouts.model_and_text import MODULES, functions_of
 from p2pdiloco.data.records import Message
+from p2pdiloco.tasks.rl.conversation import Limits
 from p2pdiloco.tasks.rl.environments import Completion, Ended, Replied
 
+LIMITS = Limits(turns_max=48, answer_tokens_max=256, tokens_max=4096)
 NEW_NAMES = ("arg", "given", "item", "operand", "subject", "target", "thing")
 TURNS_PER_EDIT = 3
 """After so many the user goes on, whatever the policy has done."""
