@@ -322,10 +322,10 @@ class CoreState:
         This node counts even while it is not ready, so a caller that is about to merge or mix
         checks `is_ready` too. This scans all members.
 
-        The nodes of another invite count as one. Each node of our own invite counts separately, as
-        it does in our rounds, so that nodes which share an invite can merge with each other.
+        The quorum counts nodes and not invites, so that nodes which share an invite can merge while
+        nobody else is there. It is the witnesses that guard a merge against one member's many keys.
         """
-        return self.keyring.count_members(self.ready_peers) + 1 < self.config.times.quorum
+        return len(self.ready_peers) + 1 < self.config.times.quorum
 
     @property
     def num_learners(self) -> int:

@@ -119,7 +119,7 @@ class Keyring:
         """Returns the name under which a key is counted as a member.
 
         All keys of another invite count as one member. Each key of our own invite counts
-        separately, so that nodes which share an invite can meet a quorum.
+        separately, so that nodes which share an invite can tell each other apart.
         """
         credential = self.credentials.get(peer) if self.has_several_invites else None
         if credential is None or credential.invite == self.invite_of(self.me):

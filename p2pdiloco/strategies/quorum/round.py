@@ -17,7 +17,7 @@ beside its quorum. In a two-stage merge, each aggregator first merges its group 
 """
 
 import enum
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
@@ -129,8 +129,6 @@ class Round:
     """The amendment in force. Like `density`, it is set when the merge begins."""
 
     # These matter only in a robust run.
-    count_members: Callable[[Collection[PeerId]], int] = len
-    """Counts the members behind some peer ids, for the quorum."""
     invites: Mapping[PeerId, str] = field(default_factory=dict)
     """The invite with which each invited peer joined the run, if the round needs two members."""
     bystanders: dict[PeerId, Attestation] = field(default_factory=dict)
@@ -208,11 +206,11 @@ class Round:
         """Returns whether these peers make a quorum, with a second member if one is needed."""
         signing_invites = {self.invites.get(peer) for peer in (*peers, *self.bystanders)}
         lacks_second_member = bool(self.invites) and len(signing_invites) < 2
-        return self.count_members(peers) >= self.quorum and not lacks_second_member
+        return len(peers) >= self.quorum and not lacks_second_member
 
     def decide(self, now: float) -> Decision:
         """Decides whether the gathering goes on, ends with a quorum, or has failed."""
-        num_ready = self.count_members(self.reports)
+        num_ready = len(self.reports)
         num_invited = len(self.invited)
         num_waiting = len(self.waiting_for)
         if self.is_enough(self.reports) and num_waiting == 0:

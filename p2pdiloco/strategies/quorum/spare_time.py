@@ -69,6 +69,6 @@ def _deadlines(node: QuorumState, register: QuorumRegister, plan: RoundPlan) -> 
             yield register.round.deadline
     elif register.offer and not register.offer.report:
         # Unless the quorum needs us, the grace window may have begun as the round opened.
-        is_needed = node.keyring.count_members(node.ready_peers) < node.times.quorum
+        is_needed = len(node.ready_peers) < node.times.quorum
         wait_s = gather_timeout_s(node) if is_needed else plan.grace_s
         yield register.invited_at + wait_s - node.membership.lag_s

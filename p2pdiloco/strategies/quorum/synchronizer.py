@@ -254,9 +254,8 @@ class Synchronizer:
         # The last merge needs only one member. A two-stage round counts its members after the
         # downloads, in `_members_needed`.
         quorum = 1 if groups or node.is_ending else node.times.quorum
-        num = node.keyring.count_members(invited)
-        if num < quorum:
-            self.explanation = f"quorum {quorum} needed, {num} could contribute"
+        if len(invited) < quorum:
+            self.explanation = f"quorum {quorum} needed, {len(invited)} could contribute"
             return
         needs_two_invites = not groups and needs_witness(node, register)
         invites = {p: node.keyring.invite_of(p) for p in invited} if needs_two_invites else {}
@@ -281,7 +280,6 @@ class Synchronizer:
             is_final=node.is_ending,
             is_dense=is_dense,
             invites=invites,
-            count_members=node.keyring.count_members,
         )
         self.invite(register, round_)
 
@@ -452,7 +450,7 @@ class Synchronizer:
             round_.pull_failed(peer, "its outer gradient did not arrive in time")
         # Screening may remove the contributions of suspects from `round_.pulled`.
         self.node.trust.screen(round_)
-        num = round_.num_members if round_.groups else round_.count_members(round_.pulled)
+        num = round_.num_members
         quorum = self._members_needed(register, round_) if round_.groups else round_.quorum
         if round_.invites and num >= quorum and not round_.is_enough(round_.pulled):
             self._fail_round(register, round_, "no second member was pulled")

@@ -61,10 +61,24 @@ def test_a_named_key_takes_its_invite_with_it_even_a_later_key(conduct: Conduct)
         assert world.node(machine.name).state.faulty.keys() == {bad.name, fellow.name, later.name}
 
 
-def test_the_keys_of_another_invite_count_once_towards_the_quorum() -> None:
-    states = run(new_world(4, num_sharing=3, quorum=3), 12)
+@pytest.mark.parametrize("num_sharing", [2, 3])
+@pytest.mark.parametrize("quorum", [4, 5])
+def test_all_nodes_count_the_quorum_alike_whoever_shares_an_invite(
+    num_sharing: int, quorum: int
+) -> None:
+    world = new_world(4, num_sharing, quorum=quorum)
+    states = run(world, 12)
 
-    assert [state.lacks_quorum for state in states] == [False, False, False, True]
+    assert {state.lacks_quorum for state in states} == {quorum > 4}
+
+
+def test_a_synchronizer_of_any_invite_reaches_a_quorum_that_needs_shared_keys() -> None:
+    world = new_world(3, num_sharing=2, quorum=3)
+    states = run(world, 30)
+
+    assert {record.synchronizer for record in world.records.values()} == set(world.machines)
+    assert all(record.witnesses for record in world.records.values())
+    assert not any(each.outcome == "given up" for state in states for each in state.rounds)
 
 
 def test_the_keys_of_the_only_invite_make_a_quorum_and_all_merge() -> None:
