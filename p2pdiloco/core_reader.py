@@ -14,7 +14,7 @@ from p2pdiloco import views
 from p2pdiloco.pacing.pacer import Latency, NextSync
 from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.protocol import rollback
-from p2pdiloco.protocol.ending import Ending, is_agreed, lacks_model
+from p2pdiloco.protocol.ending import Ending, is_delivered, lacks_model
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning import pace
 from p2pdiloco.protocol.learning.learner import is_loaded, is_loading, is_training
@@ -72,7 +72,7 @@ class CoreReader:
             has_unchecked_work=bool(state.trial.kept_unchecked),
             is_ending=state.is_ending,
             is_drained=state.end.is_drained,
-            is_agreed=is_agreed(state),
+            is_delivered=is_delivered(state),
             is_final=state.is_ending and self._ending.is_final,
             lacks_final_model=lacks_model(state),
             was_here_before_end=state.end.was_here_before,

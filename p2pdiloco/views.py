@@ -49,8 +49,8 @@ class ProgressView:
     """Whether the run has reached its end, which includes the time after it has finished."""
     is_drained: bool
     """Whether the last work is merged, and no better model than ours is known."""
-    is_agreed: bool
-    """Whether another node was seen to end with our model."""
+    is_delivered: bool
+    """Whether the bootstrap peer is known to have ended with our model, even before a restart."""
     is_final: bool
     """Whether the model is agreed, and nobody is missing who may hold another."""
     lacks_final_model: bool

@@ -122,6 +122,7 @@ class Ending:
         return {
             "confirmed": end.confirmed,
             "agreed": end.agreed,
+            "at_owner": end.at_owner,
             "seal": SEAL.dump_python(end.seal, mode="json"),
             "partners": [] if is_final_alone else self.partners.save(),
         }
@@ -131,6 +132,7 @@ class Ending:
         end = self.node.end
         end.confirmed = list(saved.get("confirmed", ()))
         end.agreed = list(saved.get("agreed", ()))
+        end.at_owner = list(saved.get("at_owner", ()))
         end.seal = SEAL.validate_python(saved.get("seal"))
         self.partners.resume(saved.get("partners", ()))
 
@@ -174,6 +176,7 @@ class Ending:
         """Accepts the seal and ends the run, unless our model is heavier and may yet break it."""
         if rank_of(self.node.heads) <= rank_of(sealed.heads):
             self.node.end.seal = sealed
+            self.node.end.at_owner = [head.digest for head in sealed.heads]
             self.enter_or_leave()
 
     def _hear_bootstrap_peer(self, peer: PeerId, heartbeat: Heartbeat) -> None:
@@ -181,6 +184,7 @@ class Ending:
         member = node.membership.members.get(peer)
         if member and member.heartbeat and heartbeat.number <= member.heartbeat.number:
             return  # A newer heartbeat has overtaken this one.
+        node.end.at_owner = [h.digest for h in heartbeat.heads] if heartbeat.is_drained else []
         if heartbeat.is_sealed:
             self.take_seal(Seal(heartbeat.heads, heartbeat.last_order))
         elif not heartbeat.is_ending:
@@ -457,6 +461,11 @@ def is_confirmed(node: CoreState) -> bool:
 def is_agreed(node: CoreState) -> bool:
     """Returns whether our model is confirmed, or we are the owner's node and end with it alone."""
     return node.is_ending and node.end.agreed == [head.digest for head in node.heads]
+
+
+def is_delivered(node: CoreState) -> bool:
+    """Returns whether our model is agreed, and the bootstrap peer has ended with it too."""
+    return is_agreed(node) and node.end.at_owner == node.end.agreed
 
 
 def seal_in_force(node: CoreState) -> Seal | None:

@@ -141,6 +141,8 @@ class RunEnd:
     """The digests of the heads that were last confirmed, or that we ended with as the owner."""
     confirmed: list[str] = field(default_factory=list)
     """The digests of the heads that another node was last seen to end with."""
+    at_owner: list[str] = field(default_factory=list)
+    """The digests of the heads that the bootstrap peer ended with, when we last heard of it."""
     sealed_by: PeerId | None = None
     """The bootstrap peer, once it holds the final model. No other peer is followed then."""
     seal: Seal | None = None

@@ -260,6 +260,22 @@ def test_a_seal_is_forgotten_if_the_bootstrap_peer_trains_on() -> None:
     assert actions.PauseLearner(False) in script.beat(BOOT, is_owner=True, has_learner=False)
 
 
+@pytest.mark.parametrize("news", ["heartbeat", "seal"])
+def test_a_node_remembers_that_the_owner_has_its_model_until_it_hears_otherwise(news: str) -> None:
+    script = ending(B)
+    finishes_after_s(script, bert=DONE)
+    assert not script.node.read.progress().is_delivered
+    if news == "seal":
+        script.do(events.SealFound(Seal(script.node.state.heads, 1)))
+    else:
+        script.beat(BOOT, is_owner=True, has_learner=False, **DONE)
+    restart(script)
+    script.wait(1.0)
+    assert script.node.read.progress().is_delivered
+    script.beat(BOOT, is_owner=True, has_learner=False, is_ending=True)
+    assert not script.node.read.progress().is_delivered
+
+
 def test_a_seal_from_before_the_start_of_the_core_counts() -> None:
     script = training()
     seal = Seal(heads_at([make_records(9, fragment=p) for p in (0, 1)]), 0)

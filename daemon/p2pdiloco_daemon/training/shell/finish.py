@@ -114,9 +114,8 @@ async def deliver(
             replaced = f"the run's model has replaced this node's own, so export again: {command}"
             shell.tell(replaced, is_essential=True)
         else:
-            has = (
-                "has the final model now" if _bootstrap_peer_has_model(shell) else "keeps no model"
-            )
+            is_delivered = node.read.progress().is_delivered
+            has = "has the final model now" if is_delivered else "keeps no model"
             shell.tell(f"the owner's machine {has}", is_essential=True)
         if until_result:
             await until_result()
@@ -166,9 +165,7 @@ async def _is_undelivered(shell: NodeShell) -> bool:
     """Returns whether the bootstrap peer lacks the final model, and may still want it."""
     node = shell.node
     bootstrap_peer = node.config.bootstrap_peer
-    if bootstrap_peer is None:
-        return False
-    if _bootstrap_peer_has_model(shell):
+    if bootstrap_peer is None or node.read.progress().is_delivered:
         return False
     try:
         async with asyncio.timeout(ASK_S):
@@ -176,17 +173,6 @@ async def _is_undelivered(shell: NodeShell) -> bool:
     except Expected as error:  # Only a bootstrap peer that follows the merges has that route.
         return not (isinstance(error, Refused) and error.status == HTTPStatus.NOT_FOUND)
     return True
-
-
-def _bootstrap_peer_has_model(shell: NodeShell) -> bool:
-    """Returns whether the bootstrap peer's last heartbeat shows it ending with our model."""
-    node = shell.node
-    assert node.config.bootstrap_peer is not None
-    member = node.read.member(node.config.bootstrap_peer)
-    heartbeat = member.heartbeat if member else None
-    if not (heartbeat and heartbeat.is_drained and heartbeat.heads == node.read.heads()):
-        return False
-    return node.read.progress().is_agreed  # The core notes the agreement only at its next beat.
 
 
 def _owner_lacks_it(directory: Path, is_final: bool) -> str:

@@ -90,6 +90,34 @@ def test_a_node_owes_the_final_model_until_the_bootstrap_peer_has_it(
     play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
 
 
+@pytest.mark.parametrize("has_met_owner", [True, False])
+def test_a_node_that_starts_again_without_the_owner_owes_only_what_it_owed_before(
+    tmp_path: Path, has_met_owner: bool
+) -> None:
+    async def unreachable(*_: object) -> None:
+        raise Unreachable
+
+    async def owes_the_model(swarm: Swarm) -> bool:
+        shell, state = swarm.nodes[A].shell, swarm.nodes[A].node.state
+        state.config = replace(state.config, genesis_donors=(swarm.peer("first"),))
+        shell.exchange.get = unreachable
+        await leave_when_finished(shell, lambda _: None, lambda: None)
+        return is_undelivered(tmp_path / A)
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        if has_met_owner:
+            VirtualSwarm.start(swarm, Member("first", None))
+        await swarm.train(1)
+        assert await owes_the_model(swarm) != has_met_owner
+        await swarm.kill(*swarm.nodes)
+        swarm.start(A)
+        await swarm.train(1)
+        assert await owes_the_model(swarm) != has_met_owner
+
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
+
+
 @pytest.mark.parametrize("had_result", [False, True])
 def test_a_node_whose_run_ends_again_waits_for_the_new_result(
     tmp_path: Path, had_result: bool, monkeypatch: pytest.MonkeyPatch
