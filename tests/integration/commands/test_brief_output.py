@@ -45,7 +45,9 @@ def test_an_owner_and_a_friend_see_the_essentials_and_their_logs_have_the_rest(
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()
         assert anna.process.wait(PATIENCE_S) == 0, anna.words()
 
-    start = owner.words().partition("the status page is at")[0]
+    start = owner.words().partition("the full log is in")[0]
+    start, num_pages = re.subn(r"the status page is at \S+\n(?=checking the run)", "", start)
+    assert num_pages == 1, start
     before = re.sub(r"invite for Anna.*\nnext: [^\n]*\n", "", start, flags=re.DOTALL).splitlines()
     assert len(before) <= LINES_BESIDE_THE_INVITE_MAX, before
     labels = {line.partition(" ")[0] for line in before}

@@ -137,7 +137,7 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
         killed.end()
         first.end()
         first = start_bootstrap_peer()
-        first.get()
+        first.line_starting("reached at ")
         assert main(["amend", "--dir", str(directory), "--inner-lr", str(AMENDED_RATE)]) == 0
         late = join("late")
         wait_until("the amended rate", lambda: all(map(steps_at_amended_rate, (steady, late))))

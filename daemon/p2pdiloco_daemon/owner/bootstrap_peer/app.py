@@ -70,7 +70,7 @@ from p2pdiloco_daemon.status.progress_line import print_progress
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import PEER_KEY, NodeDirectory
-from p2pdiloco_daemon.storage.page_file import Page, note_page
+from p2pdiloco_daemon.storage.page_file import note_page
 from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.sensors import this_machine
@@ -115,18 +115,14 @@ async def _serve(
     """
     ended = asyncio.Event()
     async with (
-        _bootstrap_peer(options, ended) as (peer, page),
+        _bootstrap_peer(options, ended) as peer,
         in_background(print_progress(peer.status.build), "events"),
     ):
-        await run_until(ended, _serve_run(peer, page, prepare, stop, companion))
+        await run_until(ended, _serve_run(peer, prepare, stop, companion))
 
 
 async def _serve_run(
-    peer: BootstrapPeer,
-    page: Page,
-    prepare: Prepare,
-    stop: asyncio.Event,
-    companion: Companion | None,
+    peer: BootstrapPeer, prepare: Prepare, stop: asyncio.Event, companion: Companion | None
 ) -> None:
     """Has the run signed if it is new, and then builds and runs the parts that need its spec."""
     addresses = InviteAddresses(peer)
@@ -145,18 +141,17 @@ async def _serve_run(
                 f"this machine can neither train in the run nor follow it: {reason}. "
                 "`p2pdiloco bootstrap` serves the run to others"
             )
-        page_url = _printed_url(page, options)
         observer = None
         if reason:
             peer.status.provision.stage = Cause.FOLLOWING, _ONLY_SERVING
-            duties = messages.not_following(reason, page_url)
+            duties = messages.not_following(reason)
             if options.signed.spec.keeps_roster:
                 duties.append(
                     "warning: new members are not waited for, and add nothing to an epoch"
                 )
         else:
             observer = await stack.enter_async_context(running_observer(peer))
-            duties = messages.following(options, page_url, *observer.evaluating.obstacles)
+            duties = messages.following(options, *observer.evaluating.obstacles)
         obstacle, no_room = observer.evaluating.obstacles if observer else (reason, None)
         duties += await asyncio.to_thread(messages.evaluation_warnings, options, obstacle, no_room)
         # The network runs this work again on each new host, as after a crash of p2pd.
@@ -168,11 +163,6 @@ async def _serve_run(
         stack.callback(_warn_of_dependents, peer)
         bound_companion = partial(companion, peer, observer) if companion and observer else None
         await _attend(peer, observer, duties, addresses, printed, bound_companion, stop)
-
-
-def _printed_url(page: Page, options: BootstrapPeerOptions) -> str:
-    # A supervisor keeps the output in a log, which must not hold the token.
-    return page.url_with_token if options.flags.supervisor_fd is None else page.url
 
 
 def _in_signed_run(peer: BootstrapPeer, options: BootstrapPeerOptions) -> BootstrapPeer:
@@ -280,7 +270,7 @@ def _why_not_following(options: BootstrapPeerOptions) -> str | None:
 @asynccontextmanager
 async def _bootstrap_peer(
     options: BootstrapPeerOptions, ended: asyncio.Event
-) -> AsyncIterator[tuple[BootstrapPeer, Page]]:
+) -> AsyncIterator[BootstrapPeer]:
     """Starts the page and the network, and yields the parts that need no signed run."""
     run = options.run
     directory = options.directory
@@ -303,10 +293,10 @@ async def _bootstrap_peer(
     host_options = _host_options(options, node_dir, gate, status.traffic)
     async with (
         control.watching(),
-        _serving_page(options, status, control, requests) as page,
-        _limited_network(options, host_options, page, status, control, ended) as network,
+        _serving_page(options, status, control, requests),
+        _limited_network(options, host_options, status, control, ended) as network,
     ):
-        peer = BootstrapPeer(
+        yield BootstrapPeer(
             node_dir=node_dir,
             identity=identity,
             network=network,
@@ -322,7 +312,6 @@ async def _bootstrap_peer(
             stages=MemberStages(registry, unit=run.spec.traits.unit),
             learning=None,
         )
-        yield peer, page
 
 
 def _host_options(
@@ -348,14 +337,11 @@ def _host_options(
 async def _limited_network(
     options: BootstrapPeerOptions,
     host_options: HostOptions,
-    page: Page,
     status: StatusBuilder,
     control: Controller,
     ended: asyncio.Event,
 ) -> AsyncIterator[Network]:
     """Runs the network within the owner's limits, which apply from the first byte on."""
-    if control.traffic_pause:  # The welcome names the page too, but it waits for the network.
-        options.say(f"the status page is at {_printed_url(page, options)}")
     await wait_for_allowance(control)
     must_relay = not (options.relays or any(map(is_url, options.meeting.names)))
     opening = limited_network(lambda: host_options, control, status, ended.set, must_relay)
@@ -376,8 +362,8 @@ async def _serving_page(
     status: StatusBuilder,
     control: Controller,
     requests: LocalRequests,
-) -> AsyncIterator[Page]:
-    """Serves the status page during the block.
+) -> AsyncIterator[None]:
+    """Serves the status page during the block, and prints its address.
 
     Programs look for OpenAI's API on a member's default port, so a node that generates text answers
     there too, if that port is free and the owner has named none.
@@ -395,13 +381,16 @@ async def _serving_page(
         for listener in listeners:
             app = requests.page(status.build, page.token, control.act)
             await stack.enter_async_context(serving_page(app, listener))
-        yield page
+        # A supervisor keeps the output in a log, which must not hold the token.
+        url = page.url_with_token if options.flags.supervisor_fd is None else page.url
+        options.say(f"the status page is at {url}")
+        yield
 
 
 def _listen_on_first_free(ports: tuple[int, ...]) -> socket.socket:
     *preferred, last = ports
     for port in preferred:
-        with suppress(UserError):  # the welcome names the port that was taken instead
+        with suppress(UserError):  # the printed address names the port that was taken instead
             return listen_for_page(port)
     return listen_for_page(last)
 

@@ -132,7 +132,7 @@ def leaving_dependents(count: int) -> str:
 
 
 def following(
-    options: BootstrapPeerOptions, page_url: str, why_not_evaluated: str | None, no_room: str | None
+    options: BootstrapPeerOptions, why_not_evaluated: str | None, no_room: str | None
 ) -> list[str]:
     """Returns the welcome's lines for a peer that follows the merges."""
     scale = Scale.of_run(options.signed.spec)
@@ -147,18 +147,16 @@ def following(
             node = "this machine's learner"
         best = f"but a best one only while {node} evaluates for it: to do so itself, {no_room}"
     return [
-        f"the status page is at {page_url}",
         Detail(f"curves: tensorboard --logdir {shlex.quote(str(curves_path(options.directory)))}"),
         Detail(f"this peer keeps the newest model, {best}"),
     ]
 
 
-def not_following(reason: str, page_url: str) -> list[str]:
+def not_following(reason: str) -> list[str]:
     """Returns the welcome's lines for a peer that does not follow the merges."""
     return [
         f"this peer does not follow the merges: {reason}",
         "for the model and its curves, use a member",
-        f"the status page is at {page_url}",
     ]
 
 

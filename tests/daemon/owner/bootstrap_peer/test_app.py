@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import re
 import signal
 import socket
 from collections.abc import AsyncIterator
@@ -71,7 +72,7 @@ def options_of(
     )
     spec = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec, OWNER.public_key, OWNER.sign(bytes_to_sign(spec)))
-    flags = BootstrapOptions(dir=directory, listen="127.0.0.1", port=0)
+    flags = BootstrapOptions(dir=directory, listen="127.0.0.1", port=0, no_upnp=True)
     return BootstrapPeerOptions(flags=flags, run=signed, owner=OWNER, say=print)
 
 
@@ -90,11 +91,11 @@ async def serve(options: BootstrapPeerOptions) -> None:
 
 @asynccontextmanager
 async def running(options: BootstrapPeerOptions) -> AsyncIterator[str]:
-    """Yields the welcome, and presses Ctrl-C afterwards."""
+    """Yields the page's address and the welcome, and presses Ctrl-C afterwards."""
     said = asyncio.Queue[str]()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(serve(replace(options, say=said.put_nowait)))
-        yield await said.get()
+        yield f"{await said.get()}\n{await said.get()}"
         signal.raise_signal(signal.SIGINT)
 
 
@@ -201,6 +202,20 @@ def test_a_bootstrap_peer_that_cannot_hold_the_model_says_who_can_score(
     (tmp_path / SPEC_FILE).write_bytes(options.signed.pack())
     said = "only while a `p2pdiloco join` on this machine evaluates for it: to do so itself, the mo"
     assert said in welcome_of(options)
+
+
+def test_the_page_is_named_once_and_before_the_run_is_prepared(tmp_path: Path) -> None:
+    said = list[str]()
+
+    async def prepare(prepared: BootstrapPeerOptions, on_base: object) -> BootstrapPeerOptions:
+        signal.raise_signal(signal.SIGINT)
+        return await asyncio.Future[BootstrapPeerOptions]()
+
+    options = options_of(FOLLOWED, tmp_path)
+    asyncio.run(run_bootstrap_peer(replace(options, say=said.append), prepare))
+    [line] = said
+    assert re.fullmatch(r"the status page is at http://127\.0\.0\.1:\d+/\?token=\w+", line)
+    assert welcome_of(options).count("the status page is at") == 1
 
 
 def test_the_page_gives_way_to_that_of_another_bootstrap_peer(tmp_path: Path) -> None:
