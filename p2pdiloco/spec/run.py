@@ -4,6 +4,9 @@ An owner writes a *draft*, and a *recipe*, a table of tuned settings, fills in t
 leaves out. The draft becomes a *run* when it is signed together with its *genesis*, which describes
 the initial weights and files. ARCHITECTURE.md has a glossary of the other terms.
 
+Change a draft's strategy with `with_keys` of `toml.py`, which validates the draft again. Pydantic's
+`model_copy` does not, and so keeps the old strategy's default of `security.robust`.
+
 `toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange. The
 rules of a single task are in its definition.
 """

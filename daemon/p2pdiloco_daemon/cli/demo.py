@@ -28,6 +28,7 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
+from p2pdiloco.spec.toml import with_keys
 from p2pdiloco_daemon.network.ports import require_free
 from p2pdiloco_daemon.owner.drafting.choices import vision_draft
 from p2pdiloco_daemon.owner.drafting.locations import checkpoint_of, data_of
@@ -149,9 +150,7 @@ def _rl_draft(options: DemoOptions) -> RunSpec:
 
 def _with_strategy(draft: RunSpec, strategy: str | None) -> RunSpec:
     """Returns the draft with the demo's sync settings for `strategy`, by default quorum."""
-    given = {name: getattr(draft, name) for name in draft.model_fields_set}
-    # It is validated anew, because other defaults follow the strategy.
-    return RunSpec.model_validate(given | {"sync": _SYNC[strategy or "quorum"]})
+    return with_keys(draft, {"sync": _SYNC[strategy or "quorum"]}, "the demo")
 
 
 def _prepare_directory(options: DemoOptions) -> Path:

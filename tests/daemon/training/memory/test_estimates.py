@@ -68,7 +68,8 @@ def test_a_cgroup_counts_before_the_machine(tmp_path: Path, files: dict[str, str
 
 @pytest.mark.skipif(not IS_SUPPORTED, reason="scratch files need Linux")
 def test_a_node_needs_less_than_24_bytes_per_parameter_unless_it_gossips() -> None:
-    gossip, fit = SPEC.model_copy(update={"sync": SyncSpec(strategy="gossip")}), Fit("float32", 1)
+    gossip = RunSpec(name="large", sync=SyncSpec(strategy="gossip"), genesis=GENESIS)
+    fit = Fit("float32", 1)
     assert 16 * NUM < estimates.node_bytes(SPEC, fit) < 24 * NUM < estimates.node_bytes(gossip, fit)
 
 
