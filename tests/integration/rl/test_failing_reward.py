@@ -57,4 +57,5 @@ def test_the_base_is_not_exported_as_a_result(tmp_path: Path) -> None:
         owner = started(stack, tmp_path, "owner", command(tmp_path, "1"))
         assert owner.process.wait(PATIENCE_S) == 2, owner.words()
     assert "the run has learnt nothing" in owner.words()
+    assert "the rewards never differed" in owner.words()
     assert not (tmp_path / "run-model").exists()
