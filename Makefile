@@ -80,8 +80,8 @@ clients: $(call installed,$(OLLAMA_PREFIX) $(LLAMA_CPP_PREFIX))
 
 test-slow test-ci test-all test-clients: export PATH := $(abspath $(OLLAMA_PREFIX))/bin:$(abspath $(LLAMA_CPP_PREFIX))/bin:$(PATH)
 
-# Each target records how long its tests took.
-PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.xml
+# Each target has a temporary folder of its own, and records how long its tests took.
+PYTEST = tests/support/in_scratch $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.xml
 
 # WORKERS=0 runs one test after the other. The slow tests often wait for timeouts and slow links, so
 # two more workers keep the cores busy.
@@ -92,15 +92,12 @@ AT_ONCE = --numprocesses $(WORKERS) --no-loadscope-reorder
 
 # Runs the tests that the given options choose. The stand-in for a GPU cannot be removed from a
 # process, so tests/devices gets a second command, which runs even if the first has failed. So does
-# a third, if one is given. The temporary files take gigabytes, and are kept only after a failure.
+# a third, if one is given.
 define run_set
-scratch=$$(mktemp -d "$${TMPDIR:-/tmp}/test.XXXX") && chmod 755 "$$scratch" || exit; \
-export TMPDIR=$$scratch; \
 status=0; \
 $(PYTEST) $(AT_ONCE) $(1) || status=$$?; \
 $(PYTEST:.xml=-devices.xml) $(AT_ONCE) $(1) --cov-append tests/devices || status=$$?; \
 $(if $(2),$(2) || status=$$?;) \
-if [ $$status = 0 ]; then rm -rf "$$scratch"; else echo "the tests' files are in $$scratch"; fi; \
 exit $$status
 endef
 
