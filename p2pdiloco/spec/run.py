@@ -335,7 +335,8 @@ class RunSpec(Section):
         Nodes get the weights from the run, so they do not need the checkpoint itself.
         """
         config = self.genesis.config if self.genesis else None
-        return ModelSpec(config=config) if config is not None else self.model
+        # The genesis has validated its config, and a plan of memory asks for it hundreds of times.
+        return ModelSpec.model_construct(config=config) if config is not None else self.model
 
     @property
     def manifest(self) -> Manifest | None:
