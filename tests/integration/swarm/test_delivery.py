@@ -54,7 +54,8 @@ def start_as_service(node: NodeProcess, stack: ExitStack) -> Daemon:
     """It listens on a new port, so that the bootstrap peer cannot dial it, as behind NAT."""
     node.log.unlink()
     where = ["--dir", str(node.directory), "--port", "0", "--listen", f"127.0.0.1:{free_port()}"]
-    stack.callback((again := Daemon(node.directory, ["join", "--unless-ended", *where])).end)
+    again = Daemon(node.directory, ["join", "--unless-ended", "--no-upnp", *where])
+    stack.callback(again.end)
     return again
 
 
