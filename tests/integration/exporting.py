@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from measured_passes import remembered_passes
 from safetensors.torch import load_file
 from torch import Tensor
 
@@ -37,7 +38,8 @@ class Member:
         if draft.model.module:
             self.spec = draft.with_genesis(build_module_run(draft, root, first)[0])
         else:
-            self.spec = build_run(inputs, first, is_kept=True).spec
+            with remembered_passes():
+                self.spec = build_run(inputs, first, is_kept=True).spec
         self.warnings = inputs.warnings
         self.anchors = [np.array(anchor) for anchor in genesis_anchors(first, self.spec)]
         self._join(first)

@@ -12,6 +12,7 @@ import torch
 from costly_cases import exhaustive, exhaustive_but
 from huggingface_hub import constants
 from local_hub import COMMIT, LocalHub, local_hub
+from measured_passes import remembered_passes
 from peft import (
     IA3Config,
     LoraConfig,
@@ -76,6 +77,7 @@ def new(model: str, *options: str) -> int:
     return main(["new", str(SPEC), "--model", model, "--data", "chats.jsonl", *options])
 
 
+@remembered_passes()
 def signed() -> Task:
     draft = read_spec_file(SPEC)
     checked = try_draft(CheckRequest(draft=draft, directory=FIRST, base=SPEC.parent))

@@ -11,6 +11,7 @@ import psutil
 import pytest
 import torch
 from costly_cases import exhaustive, exhaustive_but
+from measured_passes import remembered_passes
 from peft import AutoPeftModelForCausalLM
 from rich.filesize import decimal
 from safetensors.torch import load_file, save_file
@@ -52,8 +53,13 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_chats(Path("chats.jsonl"))
 
 
-def check(draft: RunSpec) -> Checked:
+def check_anew(draft: RunSpec) -> Checked:
     return try_draft(CheckRequest(draft=draft, directory=FIRST))
+
+
+@remembered_passes()
+def check(draft: RunSpec) -> Checked:
+    return check_anew(draft)
 
 
 def start(draft: RunSpec) -> Task:
@@ -201,14 +207,14 @@ def test_damaged_weights_are_refused_by_name(cause: str, draft: RunSpec) -> None
 
 @pytest.mark.slow
 def test_the_same_run_is_signed_with_any_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    roomy = check(LORA)
+    roomy = check_anew(LORA)
     in_bf16 = learner_bytes(LORA.with_genesis(roomy.genesis), Fit("bf16", 1, True))
     monkeypatch.setattr(model_placement, "free_memory_bytes", lambda _: in_bf16 / USABLE_SHARE + 1)
-    tight = check(LORA)
+    tight = check_anew(LORA)
     assert tight.report.step.loss == pytest.approx(roomy.report.step.loss, abs=0.01)
     assert tight.report.step.loss != roomy.report.step.loss
     monkeypatch.setattr(model_placement, "free_memory_bytes", lambda _: 2)
-    unloaded = check(LORA)
+    unloaded = check_anew(LORA)
     assert roomy.genesis == tight.genesis == unloaded.genesis
     text = "\n".join(unloaded.report.lines())
     assert text.startswith("verdict  the run can be signed; no step was tried")

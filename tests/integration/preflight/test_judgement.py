@@ -10,6 +10,7 @@ import datasets
 import pytest
 from command_lines import train_options
 from costly_cases import exhaustive
+from measured_passes import remembered_passes
 from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
 from transformers import AutoConfig, AutoTokenizer
 
@@ -44,6 +45,7 @@ def write(rows: list[dict[str, object]]) -> None:
     Path("chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
+@remembered_passes()
 def warnings_of(draft: RunSpec | None = None, folder: str = "first") -> str:
     data = DataSpec(source="files", paths=("chats.jsonl",))
     draft = with_defaults(draft or fine_tuning("a", "base", data, AdapterSpec(), 128))

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from costly_cases import exhaustive
+from measured_passes import remembered_passes
 from tiny_checkpoint import END_OF_TURN, write_checkpoint
 
 from p2pdiloco.errors import UserError
@@ -67,7 +68,8 @@ class Run:
         self.directory = root / "first"
         self.directory.mkdir()
         inputs = Inputs(RunSpec.model_validate(draft), root)
-        self.spec = build_run(inputs, self.directory, is_kept=True).spec
+        with remembered_passes():
+            self.spec = build_run(inputs, self.directory, is_kept=True).spec
         owner, packed = Identity.generate(), canonical_bytes(self.spec)
         signed = SignedSpec(packed, owner.public_key, owner.sign(bytes_to_sign(packed)))
         (self.directory / SPEC_FILE).write_bytes(signed.pack())

@@ -100,9 +100,9 @@ class TrainingRun(Run):
             self.ended_at = asyncio.get_running_loop().time()
             async with self._learner:
                 self.node.condition = Condition.FINISHED if ends else Condition.FOLLOWING
-            await asyncio.sleep(
-                20 * self.held_out.whole_share * self.standard_sample_s + 60 if ends else 0
-            )
+            if ends:
+                # The result scores up to three models, which may be twice as slow as expected.
+                await asyncio.sleep(6 * self.held_out.whole_share * self.standard_sample_s + 300)
 
         return self.play(scene)
 
