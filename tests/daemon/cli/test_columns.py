@@ -13,6 +13,7 @@ from typing import Any
 import pyarrow
 import pytest
 from command_lines import train_options
+from costly_cases import exhaustive_but
 from openpyxl import Workbook
 from pyarrow import parquet
 from tiny_checkpoint import write_checkpoint
@@ -411,7 +412,10 @@ HIDING_PLACES: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", HIDING_PLACES)
+@pytest.mark.parametrize(
+    "name",
+    exhaustive_but(HIDING_PLACES, "notes.xlsx", "sheets.xlsx", "notes.csv", "title.txt", "tables"),
+)
 def test_named_columns_are_found_wherever_the_reader_finds_them(name: str) -> None:
     HIDING_PLACES[name](Path(name))
     for flags in (

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from command_lines import run_command, train_options
+from costly_cases import exhaustive
 from tiny_checkpoint import write_checkpoint
 
 from p2pdiloco.errors import UserError
@@ -121,12 +122,15 @@ def test_the_same_job_finds_its_file_even_if_that_was_tuned(again: str) -> None:
     [
         "--model other --data chats.jsonl",
         "--model base --data more/chats.jsonl",
-        *(f"{JOB} {more}" for more in ("--epochs 1", "--adapter none", "--max-tokens 1k")),
-        *(
-            f"{JOB} {more}"
-            for more in ("--lr 1e-4", "--epochs 5", "--system Hi", "--max-length 64")
-        ),
-        *(f"{JOB} {more}" for more in ("--set end.tokens=900", "--text-column answer")),
+        f"{JOB} --lr 1e-4",
+        f"{JOB} --set end.tokens=900",
+        exhaustive(f"{JOB} --epochs 1"),
+        exhaustive(f"{JOB} --epochs 5"),
+        exhaustive(f"{JOB} --adapter none"),
+        exhaustive(f"{JOB} --max-tokens 1k"),
+        exhaustive(f"{JOB} --system Hi"),
+        exhaustive(f"{JOB} --max-length 64"),
+        exhaustive(f"{JOB} --text-column answer"),
     ],
 )
 def test_another_job_gets_another_file_and_both_are_found_again(

@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
+from costly_cases import exhaustive
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, PagedDaemon, free_port
@@ -13,9 +14,12 @@ from p2pdiloco_daemon.cli.main import main
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 
-def test_a_preference_is_learnt_and_reversed_in_a_second_round(tmp_path: Path) -> None:
+@pytest.mark.parametrize("num_rounds", [1, exhaustive(2)])
+def test_a_preference_is_learnt_and_reversed_in_a_second_round(
+    tmp_path: Path, num_rounds: int
+) -> None:
     model = write_checkpoint(tmp_path / "base")
-    for chosen, rejected in (("yes", "no"), ("no", "yes")):
+    for chosen, rejected in (("yes", "no"), ("no", "yes"))[:num_rounds]:
         rows = [{"prompt": f"{i}?", "chosen": chosen, "rejected": rejected} for i in range(250)]
         (data := tmp_path / f"{chosen}.json").write_text(json.dumps(rows))
         what = ["--task", "dpo", "--model", str(model), "--data", str(data), "--epochs", "1"]

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import gguf
 import pytest
+from costly_cases import exhaustive
 from exporting import Member, as_of_transformers_4
 from own_tasks import write_sources
 from tiny_checkpoint import TEMPLATE, tiny_model, write_checkpoint
@@ -150,7 +151,7 @@ def test_each_of_several_named_templates_gets_the_system_message() -> None:
     assert (loaded(out), loaded(out, "tool_use")) == (learnt(member), f"Tools:{learnt(member)}")
 
 
-@pytest.mark.parametrize("columns", [NAMED, {}], ids=["named", "recognized"])
+@pytest.mark.parametrize("columns", [exhaustive(NAMED), {}], ids=["named", "recognized"])
 def test_a_table_that_was_learnt_as_plain_text_is_asked_so(columns: dict[str, str]) -> None:
     (BASE / "chat_template.jinja").unlink()
     member = run_on(BASE, task="text", system=SYSTEM, **columns)
@@ -166,7 +167,7 @@ def test_a_table_that_was_learnt_as_plain_text_is_asked_so(columns: dict[str, st
     [
         ("text", {"source": "own", **NAMED}, True),
         ("text", {"text_column": "question"}, False),
-        ("dpo", PAIRED, False),
+        exhaustive("dpo", PAIRED, False),
     ],
     ids=["own rows", "documents", "pairs"],
 )

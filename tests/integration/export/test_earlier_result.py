@@ -90,7 +90,7 @@ def first_logits(task: Task) -> torch.Tensor:
     return probe_logits(model)
 
 
-@pytest.mark.parametrize("kind", exhaustive_but(PLAIN, "all-linear", "alpha-pattern"))
+@pytest.mark.parametrize("kind", exhaustive_but(PLAIN, "all-linear"))
 def test_plain_lora_goes_on_training_on_the_same_base(kind: str) -> None:
     logits = trained(PLAIN[kind])
     assert new("earlier") == 0
@@ -183,7 +183,7 @@ def test_an_adapter_goes_on_only_on_the_weights_that_it_was_trained_on(
     torch.testing.assert_close(first_logits(signed()), logits)
 
 
-@pytest.mark.parametrize("kind", exhaustive_but(OTHERS, "dora", "tied-ends"))
+@pytest.mark.parametrize("kind", exhaustive_but(OTHERS, "tied-ends"))
 def test_any_other_adapter_is_merged_into_a_copy_of_its_base(kind: str) -> None:
     logits = trained(OTHERS[kind])
     Path("base/LICENSE").write_text("free")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import gguf
 import pytest
+from costly_cases import exhaustive
 from exporting import Member, json_in
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import GenerationConfig
@@ -18,7 +19,9 @@ from p2pdiloco_daemon.workflows.export.conversion import export_gguf
 from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 SAMPLING = {"do_sample": True, "temperature": 0.75, "top_k": 20, "repetition_penalty": 1.05}
-ADAPTERS = pytest.mark.parametrize("adapter", [AdapterSpec(), None], ids=["lora", "whole"])
+ADAPTERS = pytest.mark.parametrize(
+    "adapter", [AdapterSpec(), exhaustive(None)], ids=["lora", "whole"]
+)
 
 
 def member_with(root: Path, rows: Path, adapter: AdapterSpec | None, length: int = 128) -> Member:

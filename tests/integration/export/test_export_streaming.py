@@ -12,6 +12,7 @@ from typing import Any
 import gguf
 import pytest
 import torch
+from costly_cases import exhaustive_but
 from exporting import Member, tensors_in
 from rich.filesize import decimal
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
@@ -62,7 +63,7 @@ def export(member: Member, out: Path, *flags: str) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", exhaustive_but(KINDS, "llama"))
 def test_blocks_add_up_to_what_peft_merges(tmp_path: Path, kind: str) -> None:
     model = tiny_model(kind, vocab_size=ROWS, **KINDS[kind]).bfloat16()
     member = trained(tmp_path, model, ENDS if kind == "llama" else AdapterSpec())

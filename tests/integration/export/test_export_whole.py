@@ -101,7 +101,7 @@ CHECKPOINTS: list[Callable[[], None]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("adapter", [None, AdapterSpec()], ids=["whole", "lora"])
-@pytest.mark.parametrize("write", exhaustive_but(CHECKPOINTS, sharded_in_bf16, with_experts))
+@pytest.mark.parametrize("write", exhaustive_but(CHECKPOINTS, sharded_in_bf16))
 def test_tensors_keep_their_files_names_and_bytes_until_they_are_trained(
     write: Callable[[], None], adapter: AdapterSpec | None
 ) -> None:

@@ -107,9 +107,7 @@ MODELS: dict[str, Callable[[], PreTrainedModel]] = {
 }
 
 
-@pytest.mark.parametrize(
-    "kind", exhaustive_but(MODELS, "tied in its config only", "persistent buffers")
-)
+@pytest.mark.parametrize("kind", exhaustive_but(MODELS, "tied in its config only"))
 def test_an_untrained_export_computes_what_the_checkpoint_does(kind: str) -> None:
     original = MODELS[kind]()
     write_checkpoint(BASE, original)
@@ -122,7 +120,8 @@ def test_an_untrained_export_computes_what_the_checkpoint_does(kind: str) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("model_type", "freeze_a"), [("llama", False), ("llama", True), exhaustive("gpt2", False)]
+    ("model_type", "freeze_a"),
+    [("llama", False), exhaustive("llama", True), exhaustive("gpt2", False)],
 )
 def test_both_exports_of_an_adapter_compute_what_was_trained(
     model_type: str, freeze_a: bool

@@ -108,7 +108,7 @@ def adapted(task: Task) -> set[str]:
 @pytest.mark.parametrize(
     ("kind", "adapter"),
     [
-        pytest.param("mistral3", None, id="mistral3-whole"),
+        exhaustive("mistral3", None, id="mistral3-whole"),
         pytest.param("gemma4", LORA, id="gemma4-lora"),
         *(exhaustive(kind, None, id=f"{kind}-whole") for kind in ("gemma4", "llama4", "qwen4_moe")),
         *(exhaustive(kind, LORA, id=f"{kind}-lora") for kind in WITH_TOWERS if kind != "gemma4"),

@@ -147,7 +147,7 @@ def test_the_child_gives_the_general_chats_without_the_held_out_loss(tmp_path: P
     assert (found.general.loss, found.general.num_chats) == (pytest.approx(expected), 20)
 
 
-@pytest.mark.parametrize("kind", ["chat", "text"])
+@pytest.mark.parametrize("kind", ["chat", exhaustive("text")])
 def test_a_larger_sample_begins_with_the_standard_one(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -98,7 +98,7 @@ def disturb(model: torch.nn.Module) -> None:
     ("form", "is_second"),
     [
         ("conversational", False),
-        ("standard", False),
+        exhaustive("standard", False),
         exhaustive("conversational, implicit", False),
         exhaustive("standard, implicit", False),
         exhaustive("conversational", True),

@@ -19,6 +19,7 @@ from typing import Any
 import pyarrow
 import pytest
 import zstandard
+from costly_cases import exhaustive
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pyarrow import ipc, parquet
@@ -353,7 +354,7 @@ def test_a_long_text_comes_in_bounded_pieces(unit: str) -> None:
     assert calls == sorted(calls) and calls[-1] == (len(text), len(text))
 
 
-@pytest.mark.parametrize("frame", ["plain %s", "%s", '{"data": %s}'])
+@pytest.mark.parametrize("frame", ["plain %s", exhaustive("%s"), '{"data": %s}'])
 def test_one_giant_line_is_not_held_in_memory(frame: str) -> None:
     path = write(frame % json.dumps([{"text": "word " * 6000}] * 1000))
     tracemalloc.start()

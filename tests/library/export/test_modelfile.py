@@ -11,6 +11,7 @@ from importlib.resources import files
 from pathlib import Path
 
 import pytest
+from costly_cases import exhaustive, exhaustive_but
 from family_templates import FAMILY_TEMPLATES, GEMMA, LLAMA3_1, MISTRAL, QWEN3, QWEN3_5
 from token_builders import chatml, each, small_tokenizer
 from transformers import GenerationConfig, PreTrainedTokenizerBase
@@ -57,7 +58,7 @@ def exchanges(has_tools: bool) -> list[list[Turn]]:
     return answers + calls if has_tools else answers
 
 
-@pytest.mark.parametrize("name", FAMILY_TEMPLATES)
+@pytest.mark.parametrize("name", exhaustive_but(FAMILY_TEMPLATES, "qwen3", "mistral"))
 def test_a_layout_writes_every_prompt_of_a_chat_as_the_template_does(name: str) -> None:
     family = FAMILY_TEMPLATES[name]
     tokenizer = with_defaults(family.tokenizer(), PromptDefaults("The default."))
@@ -182,7 +183,9 @@ def test_gemma_4_gets_the_renderer_of_its_template_and_thinks_only_if_it_has_lea
     assert thinking.empty_block is None
 
 
-@pytest.mark.parametrize("name", ["qwen3", "qwen3_5_think", "llama3_1", "gemma4_v5", "gptoss"])
+@pytest.mark.parametrize(
+    "name", ["qwen3", "gemma4_v5", *map(exhaustive, ("qwen3_5_think", "llama3_1", "gptoss"))]
+)
 @pytest.mark.parametrize("system", [None, "Be kind."])
 @pytest.mark.parametrize("tools", [[], [AREA]], ids=["no tools", "tools"])
 def test_ollama_is_asked_for_tools_only_if_the_run_has_some_and_never_for_the_run_s_own(

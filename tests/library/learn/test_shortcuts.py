@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from costly_cases import exhaustive_but
 from exact_steps import (
     adapted,
     chats,
@@ -53,7 +54,9 @@ def step(model: Any, fit: Fit, examples: list[Example] = EXAMPLES) -> tuple[list
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", FAMILIES)
+@pytest.mark.parametrize(
+    "kind", exhaustive_but(FAMILIES, "llama", "qwen3", "qwen3_moe", "qwen3_5_text", "gemma4_text")
+)
 def test_each_family_is_exact_and_only_recurrent_ones_repeat_the_prefix(kind: str) -> None:
     shapes, remarks = step(adapted(FAMILIES[kind].model()), Fit("float32", 4, True))
     if FAMILIES[kind].packs:

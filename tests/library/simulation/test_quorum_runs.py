@@ -278,7 +278,7 @@ def test_a_hundred_machines_share_one_lineage() -> None:
     assert min(min(versions(m)) for m in world.up) >= 2
 
 
-@pytest.mark.parametrize("seed", [6, 28, 45, 51, 68, 86])
+@pytest.mark.parametrize("seed", [6, 28, *map(exhaustive, (45, 51, 68, 86))])
 def test_who_waited_for_a_quorum_merges_everything_soon_after_it_is_there(seed: int) -> None:
     times = {"num_fragments": 6, "inner_steps": 12, "step_s": 2.0, "step_spread": 0.1}
     world = World(seed, Swarm(num_machines=3, quorum=3, network=PERFECT, **times))  # type: ignore[arg-type]

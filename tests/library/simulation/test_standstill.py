@@ -51,7 +51,7 @@ def test_the_other_goes_on_as_if_alone_until_the_next_step(kind: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", SWARMS)
+@pytest.mark.parametrize("kind", exhaustive_but(SWARMS, "scaled", "gossip"))
 def test_the_run_ends_without_it(kind: str) -> None:
     world, _, busy = with_idle_learner(kind)
     world.run(120)

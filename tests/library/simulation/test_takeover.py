@@ -420,7 +420,10 @@ class ForgerWithWitness(Forger):
 @pytest.mark.parametrize(
     ("attack", "invite"),
     [
-        *((attack, invite) for attack in ATTACKS[1:] for invite in ("revoked", "expired")),
+        (ATTACKS[1], "revoked"),
+        (ATTACKS[2], "expired"),
+        exhaustive(ATTACKS[1], "expired"),
+        exhaustive(ATTACKS[2], "revoked"),
         exhaustive(ATTACKS[1], "valid"),
     ],
 )

@@ -196,7 +196,9 @@ def test_a_large_card_offloads_its_long_chats_and_keeps_16_bits(runs: Runs) -> N
     assert listed.precision == "bf16"
 
 
-@pytest.mark.parametrize(("length", "gib"), [(4096, 8), (6500, 8), (8000, 8), (8000, 24)])
+@pytest.mark.parametrize(
+    ("length", "gib"), [(8000, 8), exhaustive(4096, 8), exhaustive(6500, 8), exhaustive(8000, 24)]
+)
 def test_the_list_of_machines_names_what_the_learner_moves_to_ram(
     length: int, gib: int, runs: Runs
 ) -> None:

@@ -118,7 +118,7 @@ def test_a_node_that_starts_again_without_the_owner_owes_only_what_it_owed_befor
     play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
 
 
-@pytest.mark.parametrize("had_result", [False, True])
+@pytest.mark.parametrize("had_result", [exhaustive(False), True])
 def test_a_node_whose_run_ends_again_waits_for_the_new_result(
     tmp_path: Path, had_result: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

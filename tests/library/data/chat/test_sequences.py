@@ -4,6 +4,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from costly_cases import exhaustive_but
 from family_templates import FAMILY_TEMPLATES, LLAMA3_1, MISTRAL, QWEN3, QWEN3_5, Family
 from token_builders import chatml, small_tokenizer, turns
 
@@ -56,10 +57,7 @@ def test_the_common_families_are_asked_as_they_are_trained(name: str, tmp_path: 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    [
-        pytest.param(name, marks=() if name in USUAL else pytest.mark.exhaustive)
-        for name in published_templates()
-    ],
+    exhaustive_but(published_templates(), "qwen3", "deepseek_r1_distill", "gptoss", "mistral"),
 )
 def test_a_published_template_asks_as_it_trains_or_is_refused(name: str, tmp_path: Path) -> None:
     tokenizer = tokenizer_for(published_templates()[name])

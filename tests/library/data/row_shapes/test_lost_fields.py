@@ -122,7 +122,7 @@ def with_planted_text(row: Any) -> Iterator[Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ending",
-    exhaustive_but(["json", "jsonl.gz", "zip", "csv", "xlsx", "parquet", "arrow"], "json", "csv"),
+    exhaustive_but(["json", "jsonl.gz", "zip", "csv", "xlsx", "parquet", "arrow"], "json"),
 )
 def test_a_text_planted_anywhere_in_any_format_is_seen_or_reported(
     tmp_path: Path, ending: str

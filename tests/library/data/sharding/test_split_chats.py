@@ -10,6 +10,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from costly_cases import exhaustive
 from pydantic import JsonValue
 from token_builders import CALLS, chatml, small_tokenizer, turns
 from transformers import PreTrainedTokenizerBase
@@ -133,7 +134,7 @@ def test_every_answer_that_can_fit_is_learnt_exactly_once(seed: int) -> None:
         assert set(numbers("r", text)) <= set(numbers("a", text))
 
 
-@pytest.mark.parametrize("template", ["qwen3", "qwen2_5", "llama3_1"])
+@pytest.mark.parametrize("template", ["qwen3", exhaustive("qwen2_5"), exhaustive("llama3_1")])
 def test_a_trace_of_30_calls_keeps_its_request_and_loses_no_call(template: str) -> None:
     tokenizer = real_template(template)
     examples, _ = split([trace(30, 200)], 2560, tokenizer)
@@ -163,7 +164,7 @@ def test_a_chat_of_4000_messages_loses_no_answer_for_twice_the_tokens() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("result_size", [0, 500])
+@pytest.mark.parametrize("result_size", [exhaustive(0), 500])
 def test_the_work_is_linear_in_the_length_of_a_trace(result_size: int) -> None:
     def num_rendered(num_calls: int) -> int:
         render = TOKENIZER.apply_chat_template

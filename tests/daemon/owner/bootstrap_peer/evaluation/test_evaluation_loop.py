@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from costly_cases import exhaustive
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.paired_losses import ExampleLoss
@@ -156,7 +157,7 @@ def overfitting(num_steps: int) -> list[float]:
     ("standard_sample_s", "misjudged_by"),
     [*product([0.5, 5, STANDARD_SAMPLE_S], [0.8, 1, 3]), (15, 1)],
 )
-@pytest.mark.parametrize("run_s", [120, 300, 1800])
+@pytest.mark.parametrize("run_s", [120, 300, exhaustive(1800)])
 def test_a_run_of_two_minutes_or_more_gets_the_base_early_and_four_points_within_its_budget(
     run: TrainingRun, run_s: float, standard_sample_s: float, misjudged_by: float
 ) -> None:
