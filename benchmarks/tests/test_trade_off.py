@@ -39,6 +39,7 @@ def test_every_setting_that_the_tuning_may_choose_is_a_valid_run() -> None:
             assert spec_of(DILOCO_START | keys, CONDITIONS, 0).sync.strategy == "diloco"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [
@@ -62,6 +63,7 @@ def test_lost_payloads_cost_learning_or_agreement(keys: dict[str, Any]) -> None:
         assert failing["disagreement"] > whole["disagreement"] > 0
 
 
+@pytest.mark.slow
 def test_a_stored_run_is_not_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     losses = iter([2.0, 3.0])
     monkeypatch.setattr(trade_off, "train", lambda *_: figures(next(losses)))

@@ -74,6 +74,7 @@ def sums(folder: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path) -> None:
     job = AdapterJob(sums(tmp_path), tmp_path, pretraining_steps=1)
     cell = AdapterCell(speeds=(1.0, 1.0), steps=12, is_relayed=True)

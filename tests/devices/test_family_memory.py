@@ -54,6 +54,7 @@ def test_each_family_has_a_case() -> None:
     assert CASES.keys() == FAMILIES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "length", "fit", "row"),
     [
@@ -103,12 +104,14 @@ def test_only_the_long_example_is_checkpointed_and_all_passes_fit(
     assert losses == pytest.approx([by_rows.step().loss for _ in range(2)], abs=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", [{"micro_batch_size": 2}, {"gradient_checkpointing": True}])
 def test_what_the_owner_has_fixed_holds_for_every_pass(wanted: dict, runs: Runs) -> None:
     card = Device(1 << 30, traits=AMPERE)
     assert plan_fit(runs("llama", 1024), card, Preferences(**wanted)).budget is None
 
 
+@pytest.mark.slow
 def test_each_failure_plans_less_memory(runs: Runs) -> None:
     spec, card = runs("llama", 1024), Device(1 << 30, traits=AMPERE)
     fits = list(dict.fromkeys(plan_fit(spec, card, Preferences(), n) for n in range(9)))
@@ -170,6 +173,7 @@ def test_a_wrong_fused_kernel_is_switched_off(monkeypatch: pytest.MonkeyPatch) -
         assert fused_attention.try_fused_attention("cpu", 32) == () and not is_on()
 
 
+@pytest.mark.slow
 def test_a_cpu_has_room_for_as_many_tokens_again_after_a_long_prefix(runs: Runs) -> None:
     spec, cpu = runs("llama", 1024), Device(1 << 33, cpu_threads=1)
     fits = [plan_fit(spec, replace(cpu, prefix_tokens=n), Preferences()) for n in (0, 200, 900)]

@@ -104,6 +104,7 @@ def test_an_owner_who_insists_on_fp16_is_told_to_leave_it(tmp_path: Path) -> Non
         check(gemma(tmp_path), tmp_path, "fp16")
 
 
+@pytest.mark.slow
 def test_damaged_weights_are_not_taken_for_an_overflow(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="damaged"):
         check(gemma(tmp_path, math.nan), tmp_path)

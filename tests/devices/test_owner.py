@@ -149,6 +149,7 @@ def test_an_export_goes_without_a_score_if_a_learner_fills_the_card(
     assert "lacks the memory" in describe_held_out(run.task(), run.first_weights())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stored", "row"),
     [

@@ -74,6 +74,7 @@ def test_each_family_is_exact_in_float32(kind: str, fit: Fit, tmp_path: Path) ->
     assert is_fused(loop)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ledger")
 @pytest.mark.parametrize(("kind", "fit"), cases(ROUNDED, ("llama", "bf16")))
 def test_each_kind_of_layer_rounds_in_bf16_as_transformers_does(

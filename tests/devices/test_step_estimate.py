@@ -82,6 +82,7 @@ def run_of(adapter: AdapterSpec | None) -> RunSpec:
     return draft.model_copy(update={"genesis": genesis})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("adapter", "fit", "row"),
     [

@@ -34,6 +34,7 @@ def test_valid_input_is_accepted_and_packs_to_the_same_bytes(name: str) -> None:
         assert not target.pack or target.pack(target.parse(seed)) == seed
 
 
+@pytest.mark.slow
 @every_target
 @settings(max_examples=30, derandomize=True, deadline=None)
 @given(rng=st.randoms(use_true_random=True), noise=st.binary())
@@ -44,6 +45,7 @@ def test_damaged_input_gives_a_value_or_the_documented_error(
         TARGETS[name].check(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in TARGETS if TARGETS[name].is_signed])
 def test_a_signature_covers_every_byte_of_content(name: str) -> None:
     for seed in TARGETS[name].seeds:

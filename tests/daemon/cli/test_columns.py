@@ -554,6 +554,7 @@ def test_pairs_get_their_prompt_and_are_found_again(names: str, options: str) ->
     assert len(list(Path().glob("*.toml"))) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "table",
     [

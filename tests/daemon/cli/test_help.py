@@ -111,6 +111,7 @@ def test_the_list_of_commands_imports_none_of_them(flag: str) -> None:
     assert modules_imported_by(flag, []) & (commands | heavy) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["-h", "--help"])
 def test_no_help_imports_torch_or_what_is_built_on_it(flag: str) -> None:
     assert modules_imported_by(flag, COMMANDS) & {"torch", "transformers", "hivemind"} == set()

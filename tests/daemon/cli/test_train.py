@@ -117,6 +117,7 @@ def test_the_same_job_finds_its_file_even_if_that_was_tuned(again: str) -> None:
     assert path.read_text() == tuned and len(list(Path().glob("*.key"))) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "other",
     [
@@ -147,6 +148,7 @@ def test_options_that_forget_the_files_model_do_not_train_from_scratch() -> None
         spec_file(f"{spec_file(JOB)} --data more")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "key", "value"),
     [

@@ -114,6 +114,7 @@ def test_a_swarm_keeps_to_a_budget_that_has_no_room_for_every_merge(
     play_swarm(tmp_path, scenario)
 
 
+@pytest.mark.slow
 @RUNS
 @pytest.mark.usefixtures("spent")
 def test_a_joiner_and_a_killed_node_catch_up_with_what_is_only_in_memory(
@@ -134,6 +135,7 @@ def test_a_joiner_and_a_killed_node_catch_up_with_what_is_only_in_memory(
     play_swarm(tmp_path, scenario, draft)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draft", [new_run(), exhaustive(GOSSIP)], ids=["new run", "gossip"])
 @pytest.mark.usefixtures("spent")
 def test_after_a_crash_of_all_the_run_goes_on_from_the_last_flush(

@@ -350,12 +350,13 @@ def failing_at(number: int, error: BaseException) -> Iterator[list[int]]:
 FULL = OSError(errno.ENOSPC, "No space left on device")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("peer", "error"),
     [
         pytest.param("anna", Killed(), id="anna-kill"),
         pytest.param("anna", FULL, id="anna-full"),
-        pytest.param("owner", Killed(), id="owner-kill", marks=pytest.mark.slow),
+        pytest.param("owner", Killed(), id="owner-kill"),
         pytest.param("owner", FULL, id="owner-full", marks=pytest.mark.exhaustive),
     ],
 )

@@ -87,6 +87,7 @@ def learnt(member: Member) -> str:
     return f"{before}Day 7{rest.lstrip('0123456789').partition('Aye')[0]}"
 
 
+@pytest.mark.slow
 def test_all_ask_with_the_system_message_and_the_thinking_of_the_data(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -118,6 +119,7 @@ def test_all_ask_with_the_system_message_and_the_thinking_of_the_data(
     assert asked == [expected, expected[expected.index("<turn>user") :]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("source", "task"), [("files", "text"), ("own", "chat")])
 def test_the_system_message_of_the_flag_is_used_whatever_the_data(source: str, task: str) -> None:
     member = run_on(BASE, task=task, system=SYSTEM, source=source)
@@ -125,6 +127,7 @@ def test_the_system_message_of_the_flag_is_used_whatever_the_data(source: str, t
     assert loaded(export(member, "out")) == served(member.task)
 
 
+@pytest.mark.slow
 def test_a_later_run_keeps_replaces_or_drops_the_system_message() -> None:
     first = export(run_on(BASE, system=SYSTEM), "out")
     for given, expected in ((None, SYSTEM), ("Other.", "Other."), ("", None)):
@@ -137,12 +140,14 @@ def test_a_later_run_keeps_replaces_or_drops_the_system_message() -> None:
         assert recorded == ([expected] if expected else [])
 
 
+@pytest.mark.slow
 def test_an_export_of_an_earlier_release_passes_on_its_system_message() -> None:
     (BASE / "system_message.txt").write_text(SYSTEM)
     later = run_on(BASE)
     assert SYSTEM in learnt(later) and learnt(later) == loaded(export(later, "out"))
 
 
+@pytest.mark.slow
 def test_each_of_several_named_templates_gets_the_system_message() -> None:
     (BASE / "additional_chat_templates").mkdir()
     (BASE / "additional_chat_templates/tool_use.jinja").write_text(f"Tools:{TEMPLATE}")
@@ -151,6 +156,7 @@ def test_each_of_several_named_templates_gets_the_system_message() -> None:
     assert (loaded(out), loaded(out, "tool_use")) == (learnt(member), f"Tools:{learnt(member)}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [exhaustive(NAMED), {}], ids=["named", "recognized"])
 def test_a_table_that_was_learnt_as_plain_text_is_asked_so(columns: dict[str, str]) -> None:
     (BASE / "chat_template.jinja").unlink()
@@ -162,6 +168,7 @@ def test_a_table_that_was_learnt_as_plain_text_is_asked_so(columns: dict[str, st
     assert f"<eos>{SYSTEM}\n\nDay " in rows and "?\n\nAye<eos>" in rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "keys", "chats"),
     [
@@ -283,6 +290,7 @@ def test_a_prefix_tree_is_learnt_and_evaluated_as_its_sequences_are() -> None:
     assert sum(computed) <= sum(len(tree.tokens) for tree in trees)
 
 
+@pytest.mark.slow
 def test_the_answers_of_a_classifier_are_recorded_as_labels() -> None:
     rows = ({"question": f"Day {day}?", "answer": "Aye" if day % 2 else "Nay"} for day in range(20))
     Path("chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
@@ -293,6 +301,7 @@ def test_the_answers_of_a_classifier_are_recorded_as_labels() -> None:
     assert not reasoning_run().task.conventions.has_labels
 
 
+@pytest.mark.slow
 def test_the_owners_peer_remembers_its_private_sample_and_a_peer_without_data_warns() -> None:
     (BASE / "chat_template.jinja").write_text(THINKING)
     member = run_on(BASE, {"system": SYSTEM}, source="own")

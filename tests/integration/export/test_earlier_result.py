@@ -90,6 +90,7 @@ def first_logits(task: Task) -> torch.Tensor:
     return probe_logits(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", exhaustive_but(PLAIN, "all-linear"))
 def test_plain_lora_goes_on_training_on_the_same_base(kind: str) -> None:
     logits = trained(PLAIN[kind])
@@ -100,6 +101,7 @@ def test_plain_lora_goes_on_training_on_the_same_base(kind: str) -> None:
     torch.testing.assert_close(first_logits(task), logits)
 
 
+@pytest.mark.slow
 def test_our_own_adapter_comes_back_with_its_template() -> None:
     logits = trained(PLAIN["rslora"])
     AutoTokenizer.from_pretrained("base").save_pretrained("earlier")
@@ -183,6 +185,7 @@ def test_an_adapter_goes_on_only_on_the_weights_that_it_was_trained_on(
     torch.testing.assert_close(first_logits(signed()), logits)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", exhaustive_but(OTHERS, "tied-ends"))
 def test_any_other_adapter_is_merged_into_a_copy_of_its_base(kind: str) -> None:
     logits = trained(OTHERS[kind])
@@ -210,6 +213,7 @@ def test_sample_takes_the_tokenizer_of_the_base_if_an_adapter_has_none() -> None
     assert main(["sample", "earlier", "--prompt", "Hi", "--tokens", "2"]) == 0
 
 
+@pytest.mark.slow
 def test_a_whole_model_starts_from_the_merged_adapter() -> None:
     logits = trained(PLAIN["all-linear"])
     assert new("earlier", "--adapter", "none") == 0

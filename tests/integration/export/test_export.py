@@ -136,6 +136,7 @@ def exported(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.slow
 def test_a_short_period_of_a_paced_run_is_replayed_as_the_node_applied_it(
     node: Node, tmp_path: Path
 ) -> None:
@@ -148,10 +149,12 @@ def test_a_short_period_of_a_paced_run_is_replayed_as_the_node_applied_it(
     assert newest_states(spec, fragments_of(spec)[:1], tmp_path)[0].digest == merged.digest
 
 
+@pytest.mark.slow
 def test_who_may_read_the_config_may_read_the_weights(exported: Path) -> None:
     assert len({path.stat().st_mode for path in exported.iterdir()}) == 1
 
 
+@pytest.mark.slow
 def test_plain_transformers_loads_the_same_model(node: Node, exported: Path) -> None:
     model = AutoModelForCausalLM.from_pretrained(exported).eval()
     ours = build_model(node.spec.model, seed=0, sequence_length=128).eval()
@@ -166,6 +169,7 @@ def test_plain_transformers_loads_the_same_model(node: Node, exported: Path) -> 
     assert model.dtype == torch.float32
 
 
+@pytest.mark.slow
 def test_the_byte_tokenizer_gives_the_bytes(exported: Path) -> None:
     tokenizer = AutoTokenizer.from_pretrained(exported)
     every_character = "".join(map(chr, range(1, 0x500))) + PROMPT + " the  end ."
@@ -176,6 +180,7 @@ def test_the_byte_tokenizer_gives_the_bytes(exported: Path) -> None:
     assert (len(tokenizer), tokenizer.model_max_length) == (256, 128)
 
 
+@pytest.mark.slow
 def test_it_generates_with_plain_transformers(exported: Path) -> None:
     model = AutoModelForCausalLM.from_pretrained(exported)
     tokenizer = AutoTokenizer.from_pretrained(exported)
@@ -184,6 +189,7 @@ def test_it_generates_with_plain_transformers(exported: Path) -> None:
     assert tokens.shape == (1, len(PROMPT.encode()) + 4)
 
 
+@pytest.mark.slow
 def test_the_newest_anchors_have_the_merges_after_the_snapshots(node: Node) -> None:
     states = newest_states(node.spec, fragments_of(node.spec), node.directory)
     anchors = [state.anchor for state in states]
@@ -191,6 +197,7 @@ def test_the_newest_anchors_have_the_merges_after_the_snapshots(node: Node) -> N
         np.testing.assert_array_equal(anchor, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [0, 1])
 def test_the_bootstrap_peer_s_score_is_taken_only_for_the_same_weights(
     node: Node, tmp_path: Path, offset: int
@@ -203,6 +210,7 @@ def test_the_bootstrap_peer_s_score_is_taken_only_for_the_same_weights(
     assert ("123.4567" in (tmp_path / "model" / "README.md").read_text()) == (offset == 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [{}, {"is_average": True}, {"digests": ("0" * 64,)}], ids=str)
 def test_the_bootstrap_peer_s_last_score_is_taken_only_for_the_same_state(
     node: Node, tmp_path: Path, other: dict[str, object]
@@ -218,6 +226,7 @@ def test_the_bootstrap_peer_s_last_score_is_taken_only_for_the_same_state(
     assert exported.held_out == ("not measured" if other else taken)
 
 
+@pytest.mark.slow
 def test_a_merge_that_leads_elsewhere_is_told(node: Node, tmp_path: Path) -> None:
     damaged = shutil.copytree(node.directory, tmp_path / "damaged")
     wrong = replace(node.record, state_digest="0" * 64)
@@ -251,6 +260,7 @@ def test_a_command_leaves_no_temporary_file(exported: Path, tmp_path: Path) -> N
     assert not list(place.iterdir())
 
 
+@pytest.mark.slow
 def test_weights_that_are_cut_short_are_told(exported: Path, tmp_path: Path) -> None:
     damaged = shutil.copytree(exported, tmp_path / "damaged")
     os.truncate(damaged / "model.safetensors", 1000)
@@ -258,6 +268,7 @@ def test_weights_that_are_cut_short_are_told(exported: Path, tmp_path: Path) -> 
         Sampler(damaged, num_tokens=1, seed=0).continue_text(PROMPT)
 
 
+@pytest.mark.slow
 def test_a_place_that_is_taken_is_left_alone(node: Node, tmp_path: Path) -> None:
     (tmp_path / "diary.txt").write_text("mine")
     with pytest.raises(UserError, match="not empty"):
@@ -265,6 +276,7 @@ def test_a_place_that_is_taken_is_left_alone(node: Node, tmp_path: Path) -> None
     assert [path.name for path in tmp_path.iterdir()] == ["diary.txt"]
 
 
+@pytest.mark.slow
 def test_an_empty_directory_is_filled_and_its_neighbours_are_kept(
     node: Node, tmp_path: Path
 ) -> None:
@@ -277,6 +289,7 @@ def test_an_empty_directory_is_filled_and_its_neighbours_are_kept(
     assert (own / "thesis").read_bytes() == b"x"
 
 
+@pytest.mark.slow
 def test_what_is_missing_is_told(node: Node, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="has not joined a run yet"):
         export_checkpoint(tmp_path, tmp_path / "out")
@@ -286,6 +299,7 @@ def test_what_is_missing_is_told(node: Node, tmp_path: Path) -> None:
         Sampler(tmp_path, 1, 0).continue_text("")
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_told_and_nothing_is_left(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -301,6 +315,7 @@ def test_a_full_disk_is_told_and_nothing_is_left(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_an_export_from_a_full_disk_says_that_it_may_be_stale(
     node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -313,11 +328,13 @@ def test_an_export_from_a_full_disk_says_that_it_may_be_stale(
     assert f"the disk of {node.directory} is full" in said.err
 
 
+@pytest.mark.slow
 def test_a_run_without_an_adapter_exports_none(node: Node, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="has no adapter"):
         export_checkpoint(node.directory, tmp_path / "model", adapter_only=True)
 
 
+@pytest.mark.slow
 def test_an_existing_directory_stays_the_same_one(node: Node, tmp_path: Path) -> None:
     """A mount point cannot be replaced."""
     inode = tmp_path.stat().st_ino

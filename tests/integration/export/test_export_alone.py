@@ -158,6 +158,7 @@ def test_a_base_from_the_hub_is_named_with_its_revision_and_licence() -> None:
     assert (out / "LICENSE").exists() and not (out / "base").exists()
 
 
+@pytest.mark.slow
 def test_a_member_without_shards_exports_all_that_was_taught(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -36,6 +36,7 @@ def member_of(root: Path) -> Member:
     return Member(fine_tuning("tuned", "base", data, AdapterSpec(), 128), root)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "kind"), [((), "F16"), (("Q8_0",), "Q8_0")])
 def test_the_file_has_the_model_its_settings_and_its_template(
     tmp_path: Path, flags: tuple[str, ...], kind: str, capsys: pytest.CaptureFixture[str]
@@ -234,6 +235,7 @@ def test_a_tokenizer_that_llama_cpp_would_apply_differently_is_refused(tmp_path:
         write_gguf(base, tmp_path, "a", "f16")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", [exhaustive("."), "out"])
 def test_what_a_killed_export_left_is_removed_but_not_the_work_of_a_running_one(
     tmp_path: Path, place: str, capsys: pytest.CaptureFixture[str]
@@ -256,6 +258,7 @@ def test_a_directory_in_the_place_of_the_type_is_told_where_it_goes(
     assert "not 'my-dir'. If that is DIR, put it before --gguf" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_terminal_is_told_what_it_waits_for(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -83,6 +83,7 @@ def test_an_embedding_that_is_the_head_has_the_type_of_a_head(tmp_path: Path, ki
     assert types_in(written(base, kind))["token_embd.weight"] == HEAD_TYPES[kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SMALL_TYPES)
 def test_a_requantized_file_is_like_one_that_is_written_directly(
     experts: Path, tmp_path: Path, kind: str
@@ -134,6 +135,7 @@ def test_requantizing_holds_no_tensor_whole(tmp_path: Path) -> None:
     assert peak_bytes < values.nbytes / 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tied", [True, False])
 def test_the_estimate_is_the_size_of_the_tensors(tmp_path: Path, is_tied: bool) -> None:
     model = tiny_model(intermediate_size=1024, tie_word_embeddings=is_tied)

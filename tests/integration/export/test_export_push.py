@@ -58,6 +58,7 @@ def files_in(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.slow
 def test_a_new_repository_is_private_and_has_the_export(
     push: Push, hub: LocalHub, tmp_path: Path
 ) -> None:
@@ -67,6 +68,7 @@ def test_a_new_repository_is_private_and_has_the_export(
     assert hub.visibility == {"ada/tuned": "private"}
 
 
+@pytest.mark.slow
 def test_a_model_replaces_an_adapter_and_a_gguf_file_replaces_nothing(
     push: Push, hub: LocalHub, tmp_path: Path
 ) -> None:
@@ -80,6 +82,7 @@ def test_a_model_replaces_an_adapter_and_a_gguf_file_replaces_nothing(
     assert hub.repositories["ada/tuned"] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["tuned", "ada/tuned"])
 def test_a_public_repository_needs_the_flag(
     push: Push, hub: LocalHub, tmp_path: Path, name: str
@@ -98,6 +101,7 @@ def test_a_public_repository_needs_the_flag(
     assert status == 0 and "which is public" in said and "private" not in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--adapter",), ("--gguf",)])
 def test_only_what_the_export_wrote_is_uploaded_and_no_local_name(
     push: Push, hub: LocalHub, tmp_path: Path, flags: tuple[str, ...]
@@ -114,6 +118,7 @@ def test_only_what_the_export_wrote_is_uploaded_and_no_local_name(
         assert word.encode() not in b"".join(uploaded.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("repository", "token", "words"),
     [
@@ -165,6 +170,7 @@ REFUSALS: list[tuple[str, Answer, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "answer", "words"), [*REFUSALS[:2], *(exhaustive(*each) for each in REFUSALS[2:])]
 )
@@ -177,6 +183,7 @@ def test_a_refusal_is_told_and_the_export_is_kept(
     assert (tmp_path / "out" / "model.safetensors").exists() and not any(hub.repositories.values())
 
 
+@pytest.mark.slow
 def test_a_hub_that_is_not_there_is_told(push: Push, hub: LocalHub) -> None:
     hub.shutdown()
     hub.server_close()

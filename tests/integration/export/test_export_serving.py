@@ -84,6 +84,7 @@ def test_a_preset_has_no_context_beyond_its_sequences() -> None:
     assert context_tokens(RunSpec(name="a", data=DataSpec(sequence_length=96))) == 96
 
 
+@pytest.mark.slow
 def test_both_modelfiles_have_a_context_for_the_longest_example(tmp_path: Path) -> None:
     pairs = [(f"Log {n}: " + "~" * (3500 if n == 2 else 10), f"Berth {n}.") for n in range(4)]
     member = member_with(tmp_path, write_rows(tmp_path / "rows.jsonl", pairs), AdapterSpec(), 16384)
@@ -92,6 +93,7 @@ def test_both_modelfiles_have_a_context_for_the_longest_example(tmp_path: Path) 
         assert parameters_in(out / name)["num_ctx"] == context_tokens(member.spec) == 4608
 
 
+@pytest.mark.slow
 @ADAPTERS
 def test_a_model_of_labels_is_greedy_in_every_program(
     tmp_path: Path, adapter: AdapterSpec | None

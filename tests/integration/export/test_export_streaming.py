@@ -78,6 +78,7 @@ def test_blocks_add_up_to_what_peft_merges(tmp_path: Path, kind: str) -> None:
     assert (streamed / "a-q8_0.gguf").read_bytes() == (out / "a-q8_0.gguf").read_bytes()
 
 
+@pytest.mark.slow
 @FORMS
 def test_no_embedding_is_held_whole(member: Member, tmp_path: Path, form: tuple[str, ...]) -> None:
     with profile(profile_memory=True, acc_events=True) as seen:
@@ -100,6 +101,7 @@ def test_a_table_that_is_stored_in_parts_is_copied_part_by_part(tmp_path: Path) 
     assert max(event.self_cpu_memory_usage for event in seen.events()) < table_bytes / 2
 
 
+@pytest.mark.slow
 def test_a_late_block_beyond_float16_keeps_its_tensor_in_float32(tmp_path: Path) -> None:
     model = tiny_model(vocab_size=ROWS, tie_word_embeddings=False)
     model.lm_head.weight.data[-1, 0] = 1e6

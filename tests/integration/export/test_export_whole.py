@@ -116,6 +116,7 @@ def test_tensors_keep_their_files_names_and_bytes_until_they_are_trained(
     assert_computes_what_was_trained(member, out)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", [None, LORA], ids=["whole", "lora"])
 def test_the_other_files_are_kept_byte_for_byte(adapter: AdapterSpec | None) -> None:
     as_of_transformers_4(write_checkpoint(BASE))
@@ -230,6 +231,7 @@ def test_a_new_model_has_the_keys_that_older_readers_need() -> None:
     assert_computes_what_was_trained(member, out)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", [None, LORA], ids=["whole", "lora"])
 def test_a_run_signed_without_its_origin_exports_the_older_keys(
     adapter: AdapterSpec | None,

@@ -157,6 +157,7 @@ def test_an_adapter_learns_in_float32_on_a_smaller_base(precision: Precision) ->
     assert task.score(learner.model).nats_per_token < before.nats_per_token - 0.05
 
 
+@pytest.mark.slow
 def test_a_rollout_worker_follows_the_adapter() -> None:
     task = start(LORA)
     learner, policy = learner_of(task), task.model().requires_grad_(False)
@@ -165,6 +166,7 @@ def test_a_rollout_worker_follows_the_adapter() -> None:
     torch.testing.assert_close(probe_logits(policy), probe_logits(learner.model))
 
 
+@pytest.mark.slow
 def test_an_export_keeps_tokenizer_and_generation_settings_and_ends_its_turn() -> None:
     (BASE / "generation_config.json").write_text('{"eos_token_id": [0, 7], "temperature": 0.6}')
     task = start(LORA)
@@ -285,6 +287,7 @@ def test_a_config_that_cannot_be_trained_is_refused(config: dict, cause: str) ->
         check(RunSpec(name="a", model=ModelSpec(config=sizes | config)))
 
 
+@pytest.mark.slow
 def test_a_token_without_an_embedding_is_refused_only_where_the_data_has_it() -> None:
     tokenizer = AutoTokenizer.from_pretrained(BASE)
     tokenizer.add_tokens([f"<image{n}>" for n in range(64)])
@@ -296,6 +299,7 @@ def test_a_token_without_an_embedding_is_refused_only_where_the_data_has_it() ->
         check(LORA)
 
 
+@pytest.mark.slow
 def test_an_end_token_that_a_frozen_head_cannot_tell_from_another_is_pointed_out() -> None:
     model = tiny_model()
     model.lm_head.weight.data[END_OF_TURN] = model.lm_head.weight.data[1]
@@ -304,6 +308,7 @@ def test_an_end_token_that_a_frozen_head_cannot_tell_from_another_is_pointed_out
     assert "end token '<end>'" in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("draft", "key"),
     [(FULL, "attn_implementation"), (LORA, "_attn_implementation")],
@@ -336,6 +341,7 @@ def test_a_run_that_is_too_short_for_a_swarm_is_pointed_out() -> None:
     assert "\nmembers  GPU of 8, 12, 16, 24 GB: float32; " in "\n".join(report.lines())
 
 
+@pytest.mark.slow
 def test_the_report_says_what_a_node_needs() -> None:
     report = check(LORA).report
     needs, text = report.node, "\n".join(report.lines())
@@ -347,12 +353,14 @@ def test_the_report_says_what_a_node_needs() -> None:
     assert f"writes: at most {decimal(needs.writes.budget_bytes_per_day)} a day" in text
 
 
+@pytest.mark.slow
 def test_the_rate_is_compared_with_the_width_of_the_model() -> None:
     write_checkpoint(BASE, tiny_model(hidden_size=2048, head_dim=8, num_hidden_layers=1))
     [warning] = check(FULL).report.warnings
     assert "2.8e-05 is usual" in warning
 
 
+@pytest.mark.slow
 def test_the_defaults_of_an_old_draft_are_pointed_out() -> None:
     data = CHATS.model_copy(update={"tokenizer": "bytes"})
     report = check(RunSpec(name="a", model=FULL.model, data=data)).report
@@ -361,6 +369,7 @@ def test_the_defaults_of_an_old_draft_are_pointed_out() -> None:
     assert "own tokenizer" in tokenizer and "learning_rate" in rate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paths", [exhaustive(()), CHATS.paths])
 def test_a_sample_of_own_data_is_neither_listed_nor_kept(paths: tuple[str, ...]) -> None:
     task = start(LORA.model_copy(update={"data": DataSpec(source="own", paths=paths)}))
@@ -368,6 +377,7 @@ def test_a_sample_of_own_data_is_neither_listed_nor_kept(paths: tuple[str, ...])
     assert not listed(task.spec, "data/") and not task.files.data.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["chat", exhaustive("text")])
 def test_an_epoch_has_the_tokens_that_a_learner_counts_in_one_pass(task: str) -> None:
     Path("text.txt").write_text("".join(f"{n} and one make {n + 1}.\n" for n in range(100)))

@@ -168,6 +168,7 @@ def test_experts_can_be_named_as_a_target() -> None:
     require_faithful_exports(start(LORA.model_copy(update={"targets": ("experts",)}))[0])
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings=True`")
 @pytest.mark.parametrize(("is_tied", "freeze_a"), [exhaustive(False, True), (True, False)])
 def test_the_embedding_and_the_head_take_an_adapter(is_tied: bool, freeze_a: bool) -> None:
@@ -179,6 +180,7 @@ def test_the_embedding_and_the_head_take_an_adapter(is_tied: bool, freeze_a: boo
     require_faithful_exports(task)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "adapter"),
     [
@@ -221,6 +223,7 @@ def write_in_4_bits(model: PreTrainedModel) -> torch.Tensor:
     return probe_logits(load_checkpoint(str(BASE), "4bit"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["llama", exhaustive("gpt2"), exhaustive("mistral3")])
 def test_a_base_in_4_bits_is_the_same_model_in_every_precision(kind: str) -> None:
     logits = write_in_4_bits(model_with_tower(kind) if kind in WITH_TOWERS else tiny_model(kind))
@@ -247,6 +250,7 @@ def test_a_base_in_4_bits_unpacks_to_one_type_whatever_its_other_tensors_have(
         torch.testing.assert_close(probe_logits(model), logits, atol=0.02, rtol=0)
 
 
+@pytest.mark.slow
 def test_the_footprint_of_a_base_in_4_bits_counts_its_values() -> None:
     write_in_4_bits(model := tiny_model())
     task = start(LORA)[0]
@@ -314,6 +318,7 @@ def test_a_skeleton_gives_a_run_what_the_loaded_checkpoint_would(kind: str) -> N
     assert warnings == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "dtype"),
     [
@@ -345,6 +350,7 @@ def test_a_base_in_16_bits_is_held_so_and_exported_as_exactly_as_in_float32(
     torch.testing.assert_close(exported.state_dict(), merged.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_checkpoint_in_4_bits_trains_whole_from_its_rounded_weights() -> None:
     write_in_4_bits(tiny_model())
     task, warnings = start(None)
@@ -396,6 +402,7 @@ def test_other_formats_beside_the_weights_do_no_harm() -> None:
     assert objection_to_files(["model.safetensors", "small.gguf", "consolidated.pth"]) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", [exhaustive("int8"), "sparse"])
 def test_a_fragment_that_never_changes_is_merged_like_any_other(wire: str) -> None:
     write_checkpoint(BASE)

@@ -37,6 +37,7 @@ def start(model: PreTrainedModel, folder: Path) -> tuple[Task, str]:
     return task, "\n".join(checked.report.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", exhaustive_but(FAMILIES, "gpt_oss"))
 def test_a_step_has_the_loss_of_transformers(kind: str, tmp_path: Path) -> None:
     family = FAMILIES[kind]
@@ -55,6 +56,7 @@ def test_a_step_has_the_loss_of_transformers(kind: str, tmp_path: Path) -> None:
     assert config_sizes(task.spec).num_table_values == pytest.approx(num_table_values, rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_config_that_asks_keeps_the_balancing_loss_with_a_warning(tmp_path: Path) -> None:
     task, warnings = start(FAMILIES["gpt_oss"].model(output_router_logits=True), tmp_path)
     assert balancing_coefficient(task.model()) == 0.9 and "0.9 times the routers'" in warnings

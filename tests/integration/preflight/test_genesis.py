@@ -48,6 +48,7 @@ def test_a_draft_becomes_a_run_once(tmp_path: Path) -> None:
         asyncio.run(prepare_run(DRAFT, Identity.generate(), tmp_path))
 
 
+@pytest.mark.slow
 def test_only_the_owner_needs_the_checkpoint_that_a_run_starts_from(tmp_path: Path) -> None:
     checkpoint = tmp_path / "checkpoint"
     build_model(ModelSpec(preset="tiny"), 3, 128).save_pretrained(checkpoint)  # type: ignore[operator]

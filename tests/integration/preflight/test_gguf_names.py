@@ -77,6 +77,7 @@ def test_a_gguf_folder_with_a_config_is_refused(capsys: pytest.CaptureFixture[st
     assert "is in GGUF" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.loopback
 @pytest.mark.parametrize(
     ("words", "named", "cause"),

@@ -120,6 +120,7 @@ def test_a_run_that_was_described_with_a_shorter_length_keeps_it() -> None:
     assert spec_file_for(options) == file and read_spec_file(file).data.sequence_length == 4096
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_short", [0, exhaustive(5)])
 def test_the_check_names_the_length_of_prompts_that_leave_no_room_for_an_answer(
     num_short: int, capsys: pytest.CaptureFixture[str]
@@ -227,6 +228,7 @@ def draft_of(path: str = "chats.jsonl", length: int = 128, **keys: Any) -> RunSp
     return fine_tuning("a", "base", data, AdapterSpec(), length)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", ["question", exhaustive("answer")])
 def test_the_length_that_is_named_mends_the_loss(column: str) -> None:
     write([SHORT] * 3 + [SHORT | {column: LONG * 2}] * 9)

@@ -59,6 +59,7 @@ def test_new_shows_no_example_of_an_ordinary_chat(capsys: pytest.CaptureFixture[
     assert "learns:" not in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_summary_shows_the_example_with_its_marks(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -85,6 +86,7 @@ def test_a_member_sees_the_tools_result_in_its_own_example(tmp_path: Path) -> No
     assert '{"hull": "red"}' in example
 
 
+@pytest.mark.slow
 def test_the_summary_says_what_documents_teach(capsys: pytest.CaptureFixture[str]) -> None:
     write({"text": "The harbour opens at six, and closes at ten. " * 20})
     assert main(NEW) == 0

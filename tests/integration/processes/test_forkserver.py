@@ -212,6 +212,7 @@ def test_a_child_that_is_no_longer_wanted_ends_in_silence(tmp_path: Path) -> Non
     assert (done.stdout, done.stderr) == ("0\n", "")
 
 
+@pytest.mark.slow
 def test_a_child_computes_on_several_threads_after_the_daemon_has(tmp_path: Path) -> None:
     """`train` may have merged an adapter or surveyed the data before it forks."""
     (tmp_path / "child_module.py").write_text(COMPUTING_CHILD)

@@ -203,12 +203,14 @@ def test_a_chat_is_prompted_up_to_its_answer_and_shown_without_the_template(chat
         assert chat.task.tokenizer.decode(prompt.tokens) == whole
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["chat", "text"])
 def test_long_answers_and_plain_text_have_no_exact_match(tmp_path: Path, task: str) -> None:
     run = Run(tmp_path, task, preamble="Let me think. " * 8)
     assert math.isnan(run.task.score(run.model(run.base)).accuracy)
 
 
+@pytest.mark.slow
 def test_a_text_is_prompted_with_its_opening(tmp_path: Path) -> None:
     task = Run(tmp_path, "text").task
     prompt = next(task.prompts())

@@ -121,6 +121,7 @@ def test_what_was_installed_comes_back_after_one_small_step(play: Play) -> None:
     play(scene)
 
 
+@pytest.mark.slow
 def test_counters_at_each_receipt_equal_the_steps_reported_before_it(play: Play) -> None:
     async def scene(stage: Stage) -> None:
         since = len(stage.events)
@@ -188,6 +189,7 @@ def test_the_last_snapshot_is_at_hand_until_the_next_install(play: Play) -> None
     play(scene)
 
 
+@pytest.mark.slow
 def test_a_snapshot_never_mixes_two_installs(play: Play) -> None:
     """The version number may be the same as before: another lineage."""
 
@@ -214,6 +216,7 @@ def test_a_snapshot_of_a_version_gone_by_is_refused(play: Play) -> None:
     play(scene)
 
 
+@pytest.mark.slow
 def test_while_paused_it_serves_and_does_not_step(play: Play) -> None:
     async def scene(stage: Stage) -> None:
         await stage.steps(1)
@@ -232,6 +235,7 @@ def test_while_paused_it_serves_and_does_not_step(play: Play) -> None:
     play(scene)
 
 
+@pytest.mark.slow
 def test_training_from_real_text_lowers_the_held_out_loss(play: Play) -> None:
     async def scene(stage: Stage) -> None:
         since = len(stage.events)
@@ -246,6 +250,7 @@ def test_training_from_real_text_lowers_the_held_out_loss(play: Play) -> None:
     play(scene)
 
 
+@pytest.mark.slow
 def test_it_scores_another_model_and_keeps_its_own(play: Play) -> None:
     async def own_values(stage: Stage) -> Snapshot:
         since, _ = len(stage.events), stage.learner.snapshot(0, 0)

@@ -208,6 +208,7 @@ def test_loss_gradient_and_answers_are_those_of_transformers(family: str) -> Non
         assert torch.dist(gradient, theirs[name]) <= 1e-4 * theirs[name].norm(), name
 
 
+@pytest.mark.slow
 def test_the_tower_sees_a_picture_once_while_its_cache_has_room() -> None:
     write_vlm(BASE)
     write_chats()
@@ -221,6 +222,7 @@ def test_the_tower_sees_a_picture_once_while_its_cache_has_room() -> None:
         assert tower_of(model).num_passes == num_passes
 
 
+@pytest.mark.slow
 def test_the_memory_plan_counts_the_tower_its_pass_and_its_cache() -> None:
     write_vlm(BASE)
     write_chats()
@@ -277,6 +279,7 @@ def test_rows_are_copies_only_if_their_pictures_are() -> None:
     assert (report.data.num_examples, report.data.num_held_out) == (208, 6)
 
 
+@pytest.mark.slow
 def test_a_hostile_shard_is_refused() -> None:
     write_vlm(BASE)
     write_chats()
@@ -303,6 +306,7 @@ def test_a_hostile_shard_is_refused() -> None:
             task.objective(model).loss([[replace(example, pictures=pictures)]])
 
 
+@pytest.mark.slow
 def test_a_member_makes_shards_of_its_own_pictures() -> None:
     write_vlm(BASE)
     write_chats()
@@ -313,6 +317,7 @@ def test_a_member_makes_shards_of_its_own_pictures() -> None:
     assert sum(len(each.pictures) for each in Shard(task.files.data / shard_name(0))) == 4
 
 
+@pytest.mark.slow
 def test_gguf_and_the_api_say_before_the_training_that_they_take_no_pictures() -> None:
     write_vlm(BASE)
     write_chats()

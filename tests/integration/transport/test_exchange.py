@@ -237,6 +237,7 @@ def nodes(swarm: Swarm) -> list[Node]:
     return swarm.nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("breaks_off", [False, True])
 def test_a_merge_is_passed_on_while_it_arrives(
     swarm: Swarm, nodes: list[Node], breaks_off: bool
@@ -264,6 +265,7 @@ def test_a_merge_is_passed_on_while_it_arrives(
         assert received.data == DATA
 
 
+@pytest.mark.slow
 def test_unchecked_bytes_are_not_served_as_the_merge(swarm: Swarm, nodes: list[Node]) -> None:
     parent, child, *_ = nodes
     parent.content.data = None
@@ -273,6 +275,7 @@ def test_unchecked_bytes_are_not_served_as_the_merge(swarm: Swarm, nodes: list[N
         swarm.run(child.exchange.get(parent.peer, MERGE, 10))
 
 
+@pytest.mark.slow
 def test_a_message_arrives_with_its_authenticated_sender(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
     before = a.traffic.up["message"], b.traffic.down["message"]
@@ -281,6 +284,7 @@ def test_a_message_arrives_with_its_authenticated_sender(swarm: Swarm, nodes: li
     assert (a.traffic.up["message"], b.traffic.down["message"]) == (before[0] + 5, before[1] + 5)
 
 
+@pytest.mark.slow
 def test_streams_are_packed(swarm: Swarm, nodes: list[Node]) -> None:
     caller, called, *_ = nodes
 
@@ -295,6 +299,7 @@ def test_streams_are_packed(swarm: Swarm, nodes: list[Node]) -> None:
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_bodies_leave_through_the_bucket_and_messages_do_not(
     swarm: Swarm, nodes: list[Node]
 ) -> None:
@@ -307,6 +312,7 @@ def test_bodies_leave_through_the_bucket_and_messages_do_not(
     assert list(uplink._best) == [a.peer]
 
 
+@pytest.mark.slow
 def test_a_full_inbox_says_busy(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
     b.inbox_size = 0
@@ -314,12 +320,14 @@ def test_a_full_inbox_says_busy(swarm: Swarm, nodes: list[Node]) -> None:
         swarm.run(a.exchange.send(b.peer, b"hello"))
 
 
+@pytest.mark.slow
 def test_garbage_is_refused_with_a_reason(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
     with pytest.raises(Refused, match="400 not a message"):
         swarm.run(a.exchange.send(b.peer, b"garbage"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peer", ["0", "1", "z", "a/b", "z" * 128, "1" * 128])
 def test_an_invalid_id_from_a_message_is_an_unreachable_peer(
     swarm: Swarm, nodes: list[Node], peer: str
@@ -328,6 +336,7 @@ def test_an_invalid_id_from_a_message_is_an_unreachable_peer(
         swarm.run(nodes[0].exchange.send(peer, b"hello"))
 
 
+@pytest.mark.slow
 def test_a_message_too_long_is_refused_on_both_sides(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
     giant = bytes(MESSAGE_BYTES_MAX + 1)
@@ -342,6 +351,7 @@ def test_a_message_too_long_is_refused_on_both_sides(swarm: Swarm, nodes: list[N
     assert b.inbox == []
 
 
+@pytest.mark.slow
 def test_records_and_contributions_come_with_their_numbers(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
     page = swarm.run(a.exchange.records(b.peer, 0, 1))
@@ -361,12 +371,14 @@ def test_a_full_page_of_the_largest_records_fits_the_limit() -> None:
     assert len(page.pack()) <= RECORDS_BYTES_MAX
 
 
+@pytest.mark.slow
 def test_an_auditor_fetches_a_payload_by_its_digest(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
     fetched = swarm.run(a.exchange.fetch([b.peer], audit_path(0, 1, DIGEST), len(DATA), DIGEST))
     assert fetched.data == DATA and a.traffic.down["audit"] >= len(DATA)
 
 
+@pytest.mark.slow
 def test_partners_in_gossip_get_vectors_and_predictions(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
     whole = swarm.run(a.exchange.pull_vector(b.peer, "start", 0, 7, None, 1000))
@@ -380,6 +392,7 @@ def test_partners_in_gossip_get_vectors_and_predictions(swarm: Swarm, nodes: lis
     assert swarm.run(a.exchange.predictions(b.peer)) == bytes(PREDICTIONS_BYTES)
 
 
+@pytest.mark.slow
 def test_a_fetch_takes_from_all_donors(swarm: Swarm, nodes: list[Node]) -> None:
     a, *donors = nodes
     fetched = swarm.run(a.exchange.fetch([d.peer for d in donors], MERGE, len(DATA), DIGEST))
@@ -389,6 +402,7 @@ def test_a_fetch_takes_from_all_donors(swarm: Swarm, nodes: list[Node]) -> None:
     assert sum(fetched.bytes_by_donor.values()) == len(DATA)
 
 
+@pytest.mark.slow
 def test_a_file_is_served_like_a_buffer(swarm: Swarm, nodes: list[Node], tmp_path: Path) -> None:
     a, b, *_ = nodes
     path = tmp_path / "payload"
@@ -407,6 +421,7 @@ def test_a_file_is_served_like_a_buffer(swarm: Swarm, nodes: list[Node], tmp_pat
         swarm.run(a.exchange.get(b.peer, MERGE, 1 << 30))
 
 
+@pytest.mark.slow
 def test_a_donor_killed_half_way_is_replaced(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, c, _ = nodes
     data = DATA * 4
@@ -435,6 +450,7 @@ def test_a_donor_killed_half_way_is_replaced(swarm: Swarm, nodes: list[Node]) ->
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_a_stopped_donor_costs_the_idle_timeout(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
 
@@ -456,6 +472,7 @@ def test_a_stopped_donor_costs_the_idle_timeout(swarm: Swarm, nodes: list[Node])
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_a_lying_donor_is_named(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, invalid_sender, d = nodes
     invalid_sender.content.data = DATA[::-1]
@@ -465,6 +482,7 @@ def test_a_lying_donor_is_named(swarm: Swarm, nodes: list[Node]) -> None:
     assert fetched.invalid_senders == (invalid_sender.peer,)
 
 
+@pytest.mark.slow
 def test_a_single_lying_donor_fails_the_fetch(swarm: Swarm, nodes: list[Node]) -> None:
     a, invalid_sender, *_ = nodes
     invalid_sender.content.data = bytes(100)
@@ -473,6 +491,7 @@ def test_a_single_lying_donor_fails_the_fetch(swarm: Swarm, nodes: list[Node]) -
     assert caught.value.invalid_senders == (invalid_sender.peer,)
 
 
+@pytest.mark.slow
 def test_a_donor_with_another_size_is_of_no_use(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
     b.content.data = bytes(50)
@@ -490,12 +509,14 @@ def test_a_failed_dial_is_told_without_its_addresses() -> None:
         asyncio.run(dial())
 
 
+@pytest.mark.slow
 def test_nobody_at_home_is_unreachable(swarm: Swarm, nodes: list[Node]) -> None:
     a, *_ = nodes
     with pytest.raises(Unreachable):
         swarm.run(a.exchange.send(Identity.generate().peer_id, b"hello"))
 
 
+@pytest.mark.slow
 def test_one_peer_cannot_ask_for_everything_at_once(swarm: Swarm, nodes: list[Node]) -> None:
     _, b, *_ = nodes
     b.content.gate = gate = asyncio.Event()
@@ -514,6 +535,7 @@ def test_one_peer_cannot_ask_for_everything_at_once(swarm: Swarm, nodes: list[No
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_the_same_application_works_on_plain_tcp(swarm: Swarm, nodes: list[Node]) -> None:
     b = nodes[1]
 
@@ -527,6 +549,7 @@ def test_the_same_application_works_on_plain_tcp(swarm: Swarm, nodes: list[Node]
     assert b.inbox == [("plain-tcp", b"hello")]
 
 
+@pytest.mark.slow
 def test_members_are_found_and_expire_by_their_own_word(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
 
@@ -550,6 +573,7 @@ def test_members_are_found_and_expire_by_their_own_word(swarm: Swarm, nodes: lis
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_a_record_in_the_name_of_another_is_not_stored(swarm: Swarm, nodes: list[Node]) -> None:
     a, b, *_ = nodes
 
@@ -565,6 +589,7 @@ def test_a_record_in_the_name_of_another_is_not_stored(swarm: Swarm, nodes: list
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_one_dead_bootstrap_of_two_does_not_matter(swarm: Swarm, nodes: list[Node]) -> None:
     dead = f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.generate().peer_id}"
 
@@ -578,6 +603,7 @@ def test_one_dead_bootstrap_of_two_does_not_matter(swarm: Swarm, nodes: list[Nod
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_without_any_bootstrap_a_host_opens_and_says_why(swarm: Swarm) -> None:
     dead = f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.generate().peer_id}"
 
@@ -591,6 +617,7 @@ def test_without_any_bootstrap_a_host_opens_and_says_why(swarm: Swarm) -> None:
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_a_swarm_lives_on_when_its_bootstrap_is_killed(swarm: Swarm) -> None:
     async def main() -> None:
         async with AsyncExitStack() as stack:
@@ -619,6 +646,7 @@ def test_a_swarm_lives_on_when_its_bootstrap_is_killed(swarm: Swarm) -> None:
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_a_peer_that_comes_back_elsewhere_is_found_by_its_record(swarm: Swarm) -> None:
     async def main() -> None:
         async with swarm.open_node("anchor") as anchor:
@@ -635,6 +663,7 @@ def test_a_peer_that_comes_back_elsewhere_is_found_by_its_record(swarm: Swarm) -
     swarm.run(main())
 
 
+@pytest.mark.slow
 def test_a_closed_host_leaves_nothing_behind(swarm: Swarm, short_path: Path) -> None:
     async def main() -> int:
         async with open_node(short_path, "guest", *swarm.addresses) as guest:

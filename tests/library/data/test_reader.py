@@ -207,6 +207,7 @@ def test_named_columns_are_not_passed_over_for_plain_text() -> None:
     assert (text, chat.messages) == ("Notes.", CHAT) and "warning" not in report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delimiter", ",;\t|")
 @pytest.mark.parametrize("names", [("question", "answer"), ("frage", "antwort")])
 @pytest.mark.parametrize(
@@ -245,6 +246,7 @@ def test_packed_files_are_read_unless_truncated_or_a_bomb(
         read(write(PACKERS[packer](b"a" * 1_000_000)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "content", "words"),
     [
@@ -354,6 +356,7 @@ def test_a_long_text_comes_in_bounded_pieces(unit: str) -> None:
     assert calls == sorted(calls) and calls[-1] == (len(text), len(text))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frame", ["plain %s", exhaustive("%s"), '{"data": %s}'])
 def test_one_giant_line_is_not_held_in_memory(frame: str) -> None:
     path = write(frame % json.dumps([{"text": "word " * 6000}] * 1000))

@@ -97,6 +97,7 @@ def test_calls_that_the_template_takes_only_one_by_one_are_all_kept() -> None:
     assert '"second"' in layout_of(LLAMA3_1.tokenizer()).prompt_of(chat)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tokenizer", "examples", "expected"),
     [
@@ -183,6 +184,7 @@ def test_gemma_4_gets_the_renderer_of_its_template_and_thinks_only_if_it_has_lea
     assert thinking.empty_block is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["qwen3", "gemma4_v5", *map(exhaustive, ("qwen3_5_think", "llama3_1", "gptoss"))]
 )

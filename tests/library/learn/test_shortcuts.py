@@ -85,6 +85,7 @@ def test_a_base_in_4_bits_is_exact(kind: str, checkpoints: bool, tmp_path: Path)
     assert not any("fused" in remark for remark in remarks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["llama", pytest.param("gemma3_text", marks=EXHAUSTIVE)])
 @pytest.mark.parametrize("base_type", [torch.bfloat16, torch.float32])
 def test_bf16_rounds_no_worse_than_in_transformers(kind: str, base_type: torch.dtype) -> None:

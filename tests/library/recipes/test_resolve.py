@@ -114,6 +114,7 @@ def test_a_key_set_to_its_own_value_changes_nothing(kind: str) -> None:
             assert resolved(KINDS[kind] | {key: value}) == before, key
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
     before, tried = resolved(KINDS[kind]), set()

@@ -42,6 +42,7 @@ def one_by_one() -> dict[str, list[int]]:
     return tokens_of(generate(small_engine(num_rows_max=1), workload()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_rows", [pytest.param(1, marks=pytest.mark.exhaustive), 8, 32])
 def test_drafts_and_batches_do_not_change_tokens(
     one_by_one: dict[str, list[int]], num_rows: int
@@ -53,12 +54,14 @@ def test_drafts_and_batches_do_not_change_tokens(
     assert tokens_of(generate(engine, workload())) == one_by_one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_rows", [8, 32])
 def test_batches_do_not_change_tokens(one_by_one: dict[str, list[int]], num_rows: int) -> None:
     engine = small_engine(num_rows_max=num_rows)
     assert tokens_of(generate(engine, workload())) == one_by_one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunk_tokens", [5, 40])
 def test_chunks_of_prompts_do_not_change_tokens(
     one_by_one: dict[str, list[int]], chunk_tokens: int
@@ -67,6 +70,7 @@ def test_chunks_of_prompts_do_not_change_tokens(
     assert tokens_of(generate(engine, workload())) == one_by_one
 
 
+@pytest.mark.slow
 def test_a_cache_that_is_limited_for_a_while_keeps_the_limit_and_changes_no_token(
     one_by_one: dict[str, list[int]],
 ) -> None:
@@ -89,6 +93,7 @@ def test_a_cache_that_is_limited_for_a_while_keeps_the_limit_and_changes_no_toke
     assert most_running == {engine.cache_tokens: 8, 256: 2}
 
 
+@pytest.mark.slow
 def test_reused_prefixes_do_not_change_tokens(one_by_one: dict[str, list[int]]) -> None:
     engine = small_engine(num_rows_max=4)
     wanted = workload()
@@ -288,6 +293,7 @@ def test_an_id_that_is_in_use_is_refused() -> None:
         engine.submit(request)
 
 
+@pytest.mark.slow
 def test_little_memory_makes_requests_wait_but_changes_nothing(
     one_by_one: dict[str, list[int]],
 ) -> None:

@@ -32,6 +32,7 @@ from p2pdiloco.rollout.packed import Segment
 PRECISIONS = ("float32", "bf16", "4bit")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", PRECISIONS)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_an_adapter_has_transformers_logits_after_each_merge(

@@ -219,6 +219,7 @@ def test_a_friend_does_not_go_ahead_of_an_owner_who_has_left() -> None:
     assert friends.rests()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_amended", [False, True])
 @pytest.mark.parametrize("has_come", [False, True])
 def test_an_end_in_tokens_waits_for_nobody(is_amended: bool, has_come: bool) -> None:

@@ -260,6 +260,7 @@ def test_news_spreads_through_a_large_swarm() -> None:
     assert world.checkers.slowest_spread_s < 4.0
 
 
+@pytest.mark.slow
 def test_a_synchronizer_on_a_home_link_serves_its_merge_to_a_few_who_serve_the_others() -> None:
     world = world_of(16, links=HOME_LINKS, num_fragments=1, inner_steps=20, payload_bytes=10**6)
     world.run(until=20.0)

@@ -158,6 +158,7 @@ def test_the_first_list_of_unused_invites_has_those_that_are_printed(
     assert lists[0].unused == ("Anna", "Bert")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("invitees", [(), ("anna",)])
 def test_a_finished_run_waits_for_no_relay_and_asks_for_no_invite_to_be_sent(
     invitees: tuple[str, ...], tmp_path: Path
@@ -225,6 +226,7 @@ def test_the_page_gives_way_to_that_of_another_bootstrap_peer(tmp_path: Path) ->
     assert "the status page is at http://127.0.0.1:" in welcome and f":{taken}/" not in welcome
 
 
+@pytest.mark.slow
 def test_a_bootstrap_peer_whose_p2pd_dies_comes_back_at_its_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,8 @@ from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES
 
+pytestmark = pytest.mark.slow
+
 QWEN = {"model_type": "qwen3", "num_hidden_layers": 36, "vocab_size": 151_936, "head_dim": 128}
 MODELS = {
     **CHANGES,
@@ -113,7 +115,6 @@ def learner_fits(spec: RunSpec, device: Device) -> bool:
     return learner_bytes(spec, fit, device.traits) <= device.free_bytes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("length", "gib"), [(3400, 8), exhaustive(500, 8), *(exhaustive(8000, n) for n in CARDS_GIB)]
 )
@@ -129,7 +130,6 @@ def test_8_b_fits_every_card(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
 def test_all_name_the_same_length_where_even_streaming_is_not_enough(
     runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -306,7 +306,6 @@ def test_a_learner_streams_more_after_a_lack_of_vram_and_less_after_one_of_ram(
     assert streamed(num_oom_kills=1, system_kills=(0,)) < streamed() < streamed(num_oom_kills=1)
 
 
-@pytest.mark.slow
 def test_a_model_larger_than_the_card_is_admitted_if_the_ram_holds_the_rest(
     runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -364,7 +363,6 @@ def test_a_t4_quantizes_rather_than_emulate_bf16(runs: Runs) -> None:
     assert plan_fit(spec, after_overflow, Preferences()).precision == "4bit"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "device", "least", "most"),
     [

@@ -45,6 +45,7 @@ def row(task: TaskName, number: int) -> object:
     return reasoning_chat(1 + number % 5, 10 + 7 * (number % 9), str(number))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["chat", "dpo", "text"])
 def test_shards_and_report_do_not_depend_on_the_cores(
     task: TaskName, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -481,6 +481,7 @@ def test_a_learner_with_a_share_does_not_wait_for_rollouts() -> None:
     assert report.stands_still(11.0 + STILL_S, 1.0)
 
 
+@pytest.mark.slow
 def test_a_learner_that_hangs_is_told_and_has_no_speed(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)

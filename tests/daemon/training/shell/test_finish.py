@@ -118,6 +118,7 @@ def test_a_node_that_starts_again_without_the_owner_owes_only_what_it_owed_befor
     play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("had_result", [exhaustive(False), True])
 def test_a_node_whose_run_ends_again_waits_for_the_new_result(
     tmp_path: Path, had_result: bool, monkeypatch: pytest.MonkeyPatch
@@ -147,6 +148,7 @@ def test_a_node_whose_run_ends_again_waits_for_the_new_result(
     play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
 
 
+@pytest.mark.slow
 def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -68,6 +68,7 @@ def factors_after_training(
     return swarm.play(scenario)
 
 
+@pytest.mark.slow
 def test_members_at_both_limits_of_the_factor_count_in_full(tmp_path: Path) -> None:
     factors = factors_after_training(swarm_of(tmp_path, OWN), (0.2, 2, 2, 8), (0.01, 1, 1, 3))
     assert factors == [0.25, 1.8, 1.8, 4]

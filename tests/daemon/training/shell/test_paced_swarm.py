@@ -53,6 +53,7 @@ def test_periods_stay_in_their_bounds_and_keep_their_mean(tmp_path: Path) -> Non
     play_swarm(tmp_path, scenario, PACED)
 
 
+@pytest.mark.slow
 def test_replicas_stay_bit_identical_over_periods_that_vary(tmp_path: Path) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)

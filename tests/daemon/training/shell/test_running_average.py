@@ -108,6 +108,7 @@ def test_the_average_outlives_a_restart(tmp_path: Path) -> None:
     run.play(restart)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("end", "is_kept"), [(10**6, False), (100, True)])
 def test_an_amended_end_drops_the_average_unless_it_leaves_no_time_for_a_decay(
     tmp_path: Path, end: int, is_kept: bool
@@ -117,6 +118,7 @@ def test_an_amended_end_drops_the_average_unless_it_leaves_no_time_for_a_decay(
     assert bool(run.num_samples) == any(run.directory.glob("fragments/*/average")) == is_kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("growth", "is_kept"), [(2, False), (1, True)])
 def test_so_it_does_in_the_long_pause_after_a_slow_sample(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, growth: int, is_kept: bool
@@ -142,6 +144,7 @@ def test_a_member_keeps_no_average_in_a_run_with_an_end(tmp_path: Path) -> None:
     assert not run.num_samples and np.array_equal(run.exported(), run.exported(newest=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_end_amended", [False, True])
 def test_a_run_with_an_end_evaluates_an_unstored_average_and_at_last_its_final_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_end_amended: bool

@@ -63,6 +63,7 @@ async def finish(swarm: VirtualSwarm) -> None:
     assert not any(map(swarm.flagged_by, swarm.shells))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "slow", [(PERIOD_S, 20), exhaustive((1.5, 2)), exhaustive((3, 0.5))], ids=str
 )
@@ -172,6 +173,7 @@ def test_good_uplinks_take_turns_to_lead_and_a_slow_one_makes_no_dense_end(tmp_p
     swarm.play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["wrong bytes", exhaustive("silence")])
 def test_a_bad_forwarder_is_avoided_and_gets_nobody_banned(tmp_path: Path, fault: str) -> None:
     # In long terms, m0 might be the synchronizer throughout, and have nothing to forward.

@@ -46,6 +46,7 @@ def learnt(trained: Trained) -> str:
     return "".join(trained.asking.decode(each.tokens[each.is_target]) for each in trained.examples)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAMILY_TEMPLATES)
 def test_the_common_families_are_asked_as_they_are_trained(name: str, tmp_path: Path) -> None:
     family = FAMILY_TEMPLATES[name]
@@ -169,6 +170,7 @@ def test_a_system_message_that_only_prompts_show_is_not_lost_in_plain_text() -> 
         list(to_examples(iter([chat]), DataSpec(), "text", MISTRAL.tokenizer(), DataReport())[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAMILY_TEMPLATES)
 def test_the_usual_system_message_is_that_of_the_rows(name: str, tmp_path: Path) -> None:
     family = FAMILY_TEMPLATES[name]

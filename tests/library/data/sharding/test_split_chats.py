@@ -111,6 +111,7 @@ def random_chat(rng: random.Random) -> tuple[Conversation, dict[int, list[Messag
     return Conversation(messages, "row 1", TOOLS, marked), wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_every_answer_that_can_fit_is_learnt_exactly_once(seed: int) -> None:
     rng = random.Random(seed)
@@ -148,6 +149,7 @@ def test_a_trace_of_30_calls_keeps_its_request_and_loses_no_call(template: str) 
         assert numbers("r", text) == numbers("a", text)[:-1]
 
 
+@pytest.mark.slow
 def test_a_chat_of_4000_messages_loses_no_answer_for_twice_the_tokens() -> None:
     chat = dialogue(2000)
     examples, report = split([chat], 1024)

@@ -58,6 +58,7 @@ def write(path: Path, rows: list[dict[str, str]]) -> None:
             path.write_bytes(gzip.compress(lines, 1) if path.suffix == ".gz" else lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -345,6 +345,7 @@ class RememberedChats(LongChats):
         return HeldOutScore(loss, num_examples=count, examples=(ExampleLoss(loss, 1500),) * count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slowdown", "least_examples"), [(1.0, 45), (1.8, 25)])
 def test_a_deadline_shrinks_the_result_so_that_an_earlier_best_model_is_found_in_time(
     run: TrainingRun, slowdown: float, least_examples: int
@@ -377,6 +378,7 @@ def test_a_deadline_leaves_time_for_the_answers_of_all_three_models(run: Trainin
     assert chats.busy_until - chats.ended_at <= 360 - (20 + 2 * 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_steps", [4, 150], ids=["without a curve", "with a curve"])
 @pytest.mark.parametrize("deadline_s", [0, 30, 60])
 def test_the_final_model_answers_once_however_much_a_deadline_shrinks_the_result(

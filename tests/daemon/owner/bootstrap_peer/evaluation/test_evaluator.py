@@ -475,6 +475,7 @@ def test_in_a_short_run_the_owners_learner_only_trains_and_the_result_has_the_ba
     assert status.samples == SAMPLES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last", "kind", "is_beaten"),
     [

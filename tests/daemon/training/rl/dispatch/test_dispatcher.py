@@ -158,6 +158,7 @@ def test_a_worker_whose_turns_are_malformed_is_named_and_they_are_run_again(mann
     run_virtual(script())
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_silent_is_suspended_and_its_turns_are_run_again() -> None:
     async def script() -> None:
         async with swarm(World()) as world:

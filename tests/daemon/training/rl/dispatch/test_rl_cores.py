@@ -314,6 +314,7 @@ def test_a_node_whose_worker_is_broken_is_found_out_and_the_run_goes_on(tmp_path
     play(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_lives_and_does_not_dispatch_is_passed_over(tmp_path: Path) -> None:
     async def scenario(swarm: RlSwarm) -> None:
         swarm.start(A, B, C)

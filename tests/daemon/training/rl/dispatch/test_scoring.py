@@ -134,6 +134,7 @@ def test_a_node_that_cannot_score_says_why_and_leaves_the_step_to_another(judge:
     run(judge, 0.0, script)
 
 
+@pytest.mark.slow
 def test_a_reward_that_fails_everywhere_is_reported_by_all_until_it_works(judge: Judge) -> None:
     async def script(world: World) -> None:
         judge.down_at = set(world.nodes)

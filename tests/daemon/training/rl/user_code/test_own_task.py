@@ -133,6 +133,7 @@ def test_a_function_gets_its_whole_group_in_one_call(opened: Opener) -> None:
     assert "is beyond" in huge.reason
 
 
+@pytest.mark.slow
 def test_rewards_may_be_random_and_slower_than_a_tool(opened: Opener) -> None:
     source = """
         import os, time
@@ -181,6 +182,7 @@ def test_closing_the_task_ends_the_wait_for_a_reward(opened: Opener, tmp_path: P
         assert isinstance(outcome.result(60), Failed)
 
 
+@pytest.mark.slow
 def test_a_fault_costs_one_call_and_names_its_line(opened: Opener, told: list[str]) -> None:
     task = opened(FAULTY, reward_timeout_s=2.0, code_memory_mb=200)
     causes = {
@@ -206,6 +208,7 @@ def test_a_fault_costs_one_call_and_names_its_line(opened: Opener, told: list[st
     assert causes["hangs"] in told[0]
 
 
+@pytest.mark.slow
 def test_code_that_keeps_hanging_is_not_waited_for_again(opened: Opener, tmp_path: Path) -> None:
     source = f"""
         import time
@@ -247,6 +250,7 @@ def test_the_process_has_no_secrets_no_torch_and_a_folder_of_its_own(
     assert list((tmp_path / "node/task-scratch").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_the_process_and_what_it_has_started_end_with_its_parent(tmp_path: Path) -> None:
     _, code = pack_task(tmp_path, FAULTY + "import subprocess; subprocess.Popen(['sleep', '600'])")
     script = f"""
@@ -323,6 +327,7 @@ def test_a_reset_that_fails_is_an_environment_failure(opened: Opener) -> None:
         task.begin(0)
 
 
+@pytest.mark.slow
 def test_tools_and_environments_follow_trl(opened: Opener) -> None:
     source = '''
         def add(a: int, b: int) -> int:

@@ -115,6 +115,7 @@ def num_rounds_on_a_slow_link(directory: Path) -> int:
     return swarm.play(scenario)
 
 
+@pytest.mark.slow
 def test_the_rarer_heartbeats_of_a_slow_link_cost_no_rounds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,6 +224,7 @@ def order_the_end(swarm: VirtualSwarm) -> None:
     swarm.shells["anna"].post(events.OrdersFound((order,)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("silence_s", "order_after_s", "last_step_s"),
     [

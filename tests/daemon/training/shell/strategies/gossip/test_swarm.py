@@ -35,6 +35,7 @@ def assert_ledgers_add_up(swarm: Swarm) -> None:
         assert totals.adds_up and totals.processed > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mix1", ["hypercube", exhaustive("GlobalM1"), exhaustive("pairwise")])
 def test_three_nodes_train_towards_the_same(tmp_path: Path, mix1: str) -> None:
     async def scenario(swarm: Swarm) -> None:
@@ -62,6 +63,7 @@ def test_no_token_is_overwritten_and_no_learner_waits(tmp_path: Path) -> None:
     play_swarm(tmp_path, scenario, GOSSIP)
 
 
+@pytest.mark.slow
 def test_a_blocking_mix_brings_nodes_nearer_at_the_price_of_standing_still(
     tmp_path: Path,
 ) -> None:

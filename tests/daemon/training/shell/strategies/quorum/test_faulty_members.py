@@ -288,6 +288,7 @@ def test_a_flipped_merge_is_audited_without_being_drawn(
     swarm.play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("audits_of_all")
 def test_a_merge_that_bounds_a_majority_of_keys_passes_its_audits(tmp_path: Path) -> None:
     swarm = drifting_swarm(tmp_path, SHORT_TERMS)
