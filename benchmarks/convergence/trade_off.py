@@ -9,7 +9,7 @@ daemon's own code, and uplinks of 250 bits per trained token. Their rates decay 
 arms are `factored` with the settings of a new run and four values of `sync.mix2_wait_share`, and
 `diloco`, which merges whatever arrives. `DiLoCo-all` has the same settings, but needs all four
 contributions, as an all-reduce does. All run again with 30 % of their payloads lost in transit,
-which the nodes may ask for again. Seeds 1 to 6 are reported. A run that is stored is not repeated.
+which the nodes may ask for again. Seeds 1 to 3 are reported. A run that is stored is not repeated.
 
     utilization     the share of the time in which the learners train
     disagreement    the Euclidean distance between the members' starts of a round, as a mean over
@@ -46,7 +46,7 @@ from benchmarks.harness.reporting import RESULTS, commit, read_json, write_json
 Keys = dict[str, Any]
 """Keys of the spec, such as "sync.wire", with their values."""
 
-SEEDS = (1, 2, 3, 4, 5, 6)
+SEEDS = (1, 2, 3)
 GC_THRESHOLD = 50_000
 """Nodes allocate much, and each full collection would go through all objects of torch."""
 CONDITIONS = Conditions(seconds=60, uplink_mbit_s=CELLS["factored"].uplink_mbit_s)

@@ -1,17 +1,16 @@
 """What accuracy do four members lose if one of them is killed again and again?
 
-    python -m benchmarks.finetuning.killed_member FOLDER JOB [--arms killed] [--seeds 0 1 2]
+    python -m benchmarks.finetuning.killed_member FOLDER [--arms killed] [--seeds 1 2]
 
-FOLDER has the files of `benchmarks.convergence.own_data`. JOB is `small` or `135m`, and
-`killed_member_jobs.py` has their models, data and seeds. Stored runs are skipped.
+FOLDER has the files of `benchmarks.convergence.own_data`. That benchmark's small Llama learns
+twenty intents from 600 questions, and is tested on 800. Stored runs are skipped.
 
 Arms. `unharmed` is four members that share their data, and `killed` is the same swarm, of which one
 member fails (`killed_member_run.py`). `alone` is one member. All have the spec that `train` drafts,
 and so end when the tokens of three epochs are merged. Work that a kill destroys does not count.
 
 Metric. The final model is exported, and must give the exact label of each test question. No model
-is chosen by its score. Arms are paired by seed, with Student's t interval of the differences. The
-goal is that the mean of `killed` is at most one point below that of `unharmed`, in the job `small`.
+is chosen by its score. Arms are paired by seed, with Student's t interval of the differences.
 
 A run with failures fails, after storing its figures, unless the member was killed repeatedly, lost
 work, and had new work merged after each return.
@@ -29,8 +28,10 @@ from typing import Any
 
 import torch
 
+from benchmarks.convergence.own_data import BASE
+from benchmarks.convergence.own_data_cells import EPOCHS, File
+from benchmarks.convergence.own_data_rows import Rows, write_base
 from benchmarks.finetuning import banking
-from benchmarks.finetuning.killed_member_jobs import JOBS
 from benchmarks.finetuning.killed_member_run import Conditions, SimulatedRun
 from benchmarks.finetuning.real_clock_job import Workload
 from benchmarks.finetuning.real_clock_members import HELD_OUT_STRIDE
@@ -52,6 +53,10 @@ ARMS = {
 }
 COMPARISONS = (("killed", "unharmed"), ("unharmed", "alone"), ("killed", "alone"))
 KILLS_MIN = 2
+SEEDS = tuple(range(1, 9))
+FILE = File("mixed", 600)
+"""With so many rows, a swarm merges each fragment at least 25 times. The number was chosen on
+seed 0, by the merges and without a look at the scores."""
 
 Figures = dict[str, Any]
 
@@ -142,9 +147,8 @@ def _arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("folder", type=Path)
-    parser.add_argument("job", choices=JOBS)
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS))
-    parser.add_argument("--seeds", nargs="+", type=int, help="by default, those of the job")
+    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
     return parser.parse_args()
 
@@ -153,16 +157,21 @@ def main() -> None:
     options = _arguments()
     quiet_libraries()
     torch.set_num_threads(1)
-    job = JOBS[options.job](options.folder)
-    path = options.output / job.result
-    for seed, arm in product(options.seeds or job.seeds, options.arms):
+    rows = Rows(options.folder)
+    if not (BASE / "model.safetensors").exists():
+        write_base(rows.of_base, BASE)
+    train = [banking.Question(*row) for row in rows.to_train(FILE)]
+    test = [banking.Question(*row) for row in rows.to_test(FILE)]
+    workload = Workload(train, test, EPOCHS)
+    path = options.output / "killed_member"
+    for seed, arm in product(options.seeds, options.arms):
         name = f"{arm}, seed {seed}"
         if name in read_json(path):
             continue
         conditions = ARMS[arm]
         started = time.process_time()
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
-            spec, run = measure(job.workload, job.model, conditions, seed, Path(work))
+            spec, run = measure(workload, str(BASE), conditions, seed, Path(work))
         run |= {"arm": arm, "seed": seed, "cpu_s": round(time.process_time() - started)}
         stored = read_json(path) | {name: run}
         write(path, stored, report(stored), {"spec": spec, "conditions": conditions}, name)
