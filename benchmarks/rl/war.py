@@ -77,9 +77,9 @@ class StepFigures:
     drafted: int
     reused: int
     """The prompt tokens that came from a cache."""
-    prompted: int | None = None
-    """The prompt tokens of all turns. The first results of the review lack this and the next."""
-    sequence_passes: int | None = None
+    prompted: int
+    """The prompt tokens of all turns."""
+    sequence_passes: int
     """The passes that gave tokens, counted once for each sequence that got any."""
 
 
@@ -159,25 +159,21 @@ def _cells(steps: Sequence[StepFigures], arm: Arm) -> list[str]:
         token_ratio = sum(ours.generated) / sum(baseline.generated)
         gains.append(token_ratio * baseline.rollouts_s / ours.rollouts_s)
         cpu_gains.append(token_ratio * max(baseline.cpu_s) / max(ours.cpu_s))
+    hit_rate = sum(step.reused for step in own) / sum(step.prompted for step in own)
+    num_generated = sum(sum(step.generated) for step in own)
+    tokens_per_pass = num_generated / sum(step.sequence_passes for step in own)
     return [
         f"{geometric_mean(gains):.2f}",
         " ".join(f"{gain:.2f}" for gain in gains),
         f"{geometric_mean(cpu_gains):.2f}",
         f"{busier_share(steps, arm):.0%}",
-        _rate([(step.reused, step.prompted) for step in own]),
-        _rate([(sum(step.generated), step.sequence_passes) for step in own]),
+        f"{hit_rate:.2f}",
+        f"{tokens_per_pass:.2f}",
         f"{fmean(step.rollouts_s for step in own):.1f}",
         f"{fmean(sum(step.generated) for step in own):,.0f}",
         f"{fmean(step.drafted for step in own):,.0f}",
         f"{fmean(step.reused for step in own):,.0f}",
     ]
-
-
-def _rate(fractions: Sequence[tuple[int, int | None]]) -> str:
-    """Formats the ratio of the sums, over the steps that have counted their denominator."""
-    numerator = sum(count for count, total in fractions if total)
-    denominator = sum(total for _count, total in fractions if total)
-    return f"{numerator / denominator:.2f}" if denominator else "not counted"
 
 
 def _arms_in(steps: Sequence[StepFigures]) -> list[Arm]:

@@ -18,7 +18,14 @@ from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
 
 def figures(arm: str, generated: list[int], seconds: float = 10.0) -> war.StepFigures:
     return war.StepFigures(
-        arm=arm, rollouts_s=seconds, generated=generated, cpu_s=[seconds], drafted=0, reused=0
+        arm=arm,
+        rollouts_s=seconds,
+        generated=generated,
+        cpu_s=[seconds],
+        drafted=0,
+        reused=0,
+        prompted=100,
+        sequence_passes=100,
     )
 
 
@@ -74,11 +81,11 @@ def test_a_gain_is_that_of_the_throughput() -> None:
     assert "| low | both | 1.60 | 1.60 | 0.80 | 50% |" in war.report({"low": steps})
 
 
-def test_the_report_has_the_hit_rate_and_the_tokens_per_pass_where_they_were_counted() -> None:
+def test_the_report_has_the_hit_rate_and_the_tokens_per_pass() -> None:
     counted = replace(EVEN[-1], reused=300, prompted=400, sequence_passes=40)
     report = war.report({"agent": [EVEN[0], counted]})
     assert "| 50% | 0.75 | 2.50 |" in report
-    assert "| 50% | not counted | not counted |" in report
+    assert "| 50% | 0.00 | 1.00 |" in report
 
 
 def test_a_resumed_swarm_continues_the_schedule() -> None:
