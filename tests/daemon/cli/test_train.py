@@ -308,3 +308,24 @@ def test_a_finished_run_prints_invites_only_for_late_members_and_programs(
     command = f"{line} {JOB} --listen 127.0.0.1 --no-upnp"
     run_command(command.split())
     assert bool(serve.call_args.args[0].invitees) == prints
+
+
+def test_edited_data_is_not_offered_unasked_and_the_owner_is_told_whom_to_name(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    serve = Mock()
+    monkeypatch.setattr(train_job, "serve", serve)
+    command = f"train {JOB} --listen 127.0.0.1 --no-upnp".split()
+    run_command(command)
+    files = serve.call_args.args[0].owner_files
+    files.people().record(files.invited_run(), "key", "anna b", "her invite")
+
+    run_command([*command, "--lr=1e-4"])
+    assert serve.call_args.args[0].invitees == ("anna b",)
+    assert "not offered" not in capsys.readouterr().out
+
+    data = Path("chats.jsonl")
+    data.write_text(data.read_text() + data.read_text().splitlines()[-1] + "\n")
+    run_command([*command, "--lr=2e-4"])
+    assert serve.call_args.args[0].invitees == ("friend-1",)
+    assert "add `--invite 'anna b'`" in capsys.readouterr().out

@@ -8,6 +8,7 @@ A repeated command resumes, because each step finds what an earlier start has le
 
 import asyncio
 import os
+import shlex
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -38,7 +39,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     RELAY_INVITE,
     OwnerFiles,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.people import PLACEHOLDER_PREFIX
+from p2pdiloco_daemon.owner.bootstrap_peer.files.people import PLACEHOLDER_PREFIX, People
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OnBase, OwnNode, require_gguf
 from p2pdiloco_daemon.owner.preflight.signing import with_unsigned_keys
@@ -375,10 +376,21 @@ def _named_invitees(given: Sequence[str], files: OwnerFiles) -> Sequence[str]:
             people.withdraw(membership_id, left_out)
         return given
     if not (earlier or files.run.run_id):
-        return people.of_last_try(files.invited_run().subject)
+        return _invitees_of_new_run(people, files.invited_run().subject)
     run = people.run(membership_id)
     withdrawn = {each.name for each in run.invites.values() if each.is_withdrawn} if run else ()
     return [name for name in earlier if name not in withdrawn]
+
+
+def _invitees_of_new_run(people: People, subject: str) -> Sequence[str]:
+    """Returns the people of the last try, or else says who must be named to get this run."""
+    names = people.of_last_try(subject)
+    if not names and (left_out := people.last_named()):
+        say(
+            f"this run is not offered to {', '.join(left_out)}, since they were not named for "
+            f"this data and model; to include them, add `--invite {shlex.join(left_out)}`"
+        )
+    return names
 
 
 def _tell_of_members(invitees: Sequence[str], files: OwnerFiles) -> None:

@@ -173,6 +173,17 @@ def test_another_try_keeps_the_people_who_are_not_revoked(machine: Machine) -> N
     assert machine.people.of_last_try("recipes") == []
 
 
+def test_the_last_named_people_are_neither_placeholders_nor_revoked(machine: Machine) -> None:
+    assert machine.people.last_named() == []
+    machine.serve("first").invite("dora")
+    second = machine.serve("second")
+    keys = [second.invite(name) for name in ("anna", "ben", "friend-1")]
+    second.revoke(Revocation((), (keys[1].public_key,)))
+    machine.serve("other", "salaries").invite("friend-1")
+
+    assert machine.people.last_named() == ["anna"]
+
+
 def test_a_name_that_a_later_start_leaves_out_is_not_offered_the_run(machine: Machine) -> None:
     anna = machine.serve("first").admit("anna")
     second = machine.serve("second", "salaries")

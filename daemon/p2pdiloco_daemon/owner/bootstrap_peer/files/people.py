@@ -89,8 +89,12 @@ class InvitedRun(BaseModel, frozen=True):
         "friend-1" does so only among runs with the same subject, so its pair includes that.
         """
         key = name.casefold()
-        is_placeholder = re.fullmatch(rf"{PLACEHOLDER_PREFIX}\d+", key)
-        return key, self.subject if is_placeholder else ""
+        return key, self.subject if _is_placeholder(key) else ""
+
+    def offered_names(self) -> list[str]:
+        """Returns the names whose invites still stand, each once."""
+        offered = (each.name for each in self.invites.values() if each.is_offered)
+        return list({name.casefold(): name for name in offered}.values())
 
     def invites_of(self, person: tuple[str, str]) -> list[PersonalInvite]:
         return [each for each in self.invites.values() if self.person(each.name) == person]
@@ -140,8 +144,14 @@ class People:
     def of_last_try(self, subject: str) -> list[str]:
         """Returns the names in the newest run on this subject whose invites still stand."""
         tries = [run for run in self._runs() if run.subject == subject]
-        invites = tries[-1].invites.values() if tries else ()
-        return list({e.name.casefold(): e.name for e in invites if e.is_offered}.values())
+        return tries[-1].offered_names() if tries else []
+
+    def last_named(self) -> list[str]:
+        """Returns the standing names of the newest run for which the owner has given any."""
+        for run in reversed(self._runs()):
+            if names := [name for name in run.offered_names() if not _is_placeholder(name)]:
+                return names
+        return []
 
     def earlier_invites(self, run: InvitedRun, name: str) -> list[PersonalInvite]:
         """Returns the invites that the person with this name in `run` has had to other runs."""
@@ -224,3 +234,7 @@ class People:
         with disk_access(self.directory):
             claim_directory(self.directory)
         return flocked(self.directory / "people.lock")
+
+
+def _is_placeholder(name: str) -> bool:
+    return bool(re.fullmatch(rf"{PLACEHOLDER_PREFIX}\d+", name.casefold()))
