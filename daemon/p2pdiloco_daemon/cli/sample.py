@@ -93,6 +93,8 @@ def run(options: SampleOptions) -> int:
     Example: p2pdiloco sample my-model --prompt "Who are you?"
     """
     path = options.directory
+    if not path.exists():
+        raise UserError(f"{path} does not exist; name the folder that `train` or `export` wrote")
     if classifies_images(path) or (options.image and not _takes_pictures(path)):
         return _classify(options)
     if options.image and options.raw:
@@ -103,6 +105,8 @@ def run(options: SampleOptions) -> int:
             f"{path} {'is' if is_gguf else 'has'} a GGUF file, which llama.cpp and Ollama run; "
             "for `sample`, export without --gguf"
         )
+    if not any((path / name).is_file() for name in ("config.json", "adapter_config.json")):
+        raise UserError(f"{path} is no exported model: it has no config.json; export it first")
     with lasting_imports():  # They come late, because torch takes seconds.
         quiet_libraries()
         from p2pdiloco_daemon.workflows.export.generate import Sampler

@@ -295,8 +295,6 @@ def test_what_is_missing_is_told(node: Node, tmp_path: Path) -> None:
         export_checkpoint(tmp_path, tmp_path / "out")
     with pytest.raises(UserError, match="fragment 0 of the model yet"):
         newest_states(node.spec, fragments_of(node.spec), tmp_path)
-    with pytest.raises(UserError, match="is no exported model"):
-        Sampler(tmp_path, 1, 0).continue_text("")
 
 
 @pytest.mark.slow

@@ -103,3 +103,11 @@ def test_a_typed_chat_has_line_editing_and_goes_on_after_ctrl_c(
     assert main(["sample", str(model)]) == 0
     assert "> one+one+three\n" in capsys.readouterr().out and "readline" in sys.modules
     assert main(["sample", str(model), "--prompt", "two"]) == 130
+
+
+@pytest.mark.parametrize(("name", "words"), [(".", "is no exported model"), ("typo", "not exist")])
+def test_a_path_without_a_model_is_refused_with_its_cause(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, words: str
+) -> None:
+    assert main(["sample", str(tmp_path / name)]) == 2
+    assert words in capsys.readouterr().err

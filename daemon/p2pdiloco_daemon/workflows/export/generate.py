@@ -82,10 +82,6 @@ class Sampler:
         *,
         takes_pictures: bool = False,
     ) -> None:
-        if not any((directory / name).is_file() for name in ("config.json", "adapter_config.json")):
-            raise UserError(
-                f"{directory} is no exported model: it has no config.json; export it first"
-            )
         try:
             self._model = _load(directory, device, takes_pictures=takes_pictures)
             # Without this file, an adapter uses the settings of its base.
