@@ -107,7 +107,7 @@ def run_invite(options: InviteOptions) -> int:
     notes = source.notes(is_script=bool(owned.spec.model.module))
     print(*source.join_lines(text, owned.spec), *notes, sep="\n", file=sys.stderr)
     print("send it privately: whoever has it can join, and read the run's data", file=sys.stderr)
-    if owned.spec.security.robust:
+    if owned.spec.security.robust and not options.name:
         print(SHARED_INVITE, file=sys.stderr)
     audience = owned.members().narrow_audience
     if audience:

@@ -303,7 +303,7 @@ function scaleFor(points, width, height, limit = Infinity) {
   const steps = points.map(([step]) => step);
   const values = points.map(([, value]) => value);
   const [low, high] = [Math.min(...values), Math.max(...values)];
-  const pad = Math.max((high - low) * 0.06, Math.abs(high) * 0.001, 0.01);
+  const pad = high === low ? 1 : Math.max((high - low) * 0.06, Math.abs(high) * 0.001, 0.01);
   const [bottom, top] = [low < 0 ? low - pad : Math.max(low - pad, 0), Math.min(high + pad, limit)];
   const [first, last] = [Math.min(...steps), Math.max(...steps)];
   const [w, h] = [width - MARGIN.left - MARGIN.right, height - MARGIN.top - MARGIN.bottom];
