@@ -20,7 +20,7 @@ PROMISES = {
         "tests/integration/commands/test_own_data.py"
         "::test_everybody_learns_a_result_and_nothing_else"
     ),
-    "Both commands end with the same model in Ollama": (
+    "both end with the same model in Ollama": (
         "tests/clients/test_train_with_a_friend.py"
         "::test_ollama_gives_the_answers_that_an_owner_and_a_friend_have_trained"
     ),
