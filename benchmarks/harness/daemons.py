@@ -214,6 +214,11 @@ class Daemon:
             with contextlib.suppress(psutil.NoSuchProcess):
                 child.kill()
         wait_until(f"the processes of {self.name} to end", self.left_nothing, LEAVE_S)
+        # We have adopted its orphans. As zombies, they would slow every search for a process.
+        for child in self.children():
+            with contextlib.suppress(ChildProcessError):  # Its own parent has reaped it.
+                if child.is_running():
+                    os.waitpid(child.pid, os.WNOHANG)
         _UNENDED.discard(self)
         # `train` uses default directories, which a running daemon may have taken over.
         defaults = (Path(folder) for folder, _, files in os.walk(self._home) if "lock" in files)
