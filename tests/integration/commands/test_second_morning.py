@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from three_runs import inputs_of
 
-from benchmarks.harness.daemons import PATIENCE_S
+from benchmarks.harness.daemons import PATIENCE_S, wait_until
 from benchmarks.harness.friends import Home, invites_of, until_exported, until_waiting
 from p2pdiloco_daemon.system.processes.command import cli_command
 
@@ -51,6 +51,8 @@ def test_a_run_goes_on_from_another_which_can_then_be_removed(tmp_path: Path) ->
         assert list(invites_of(second)) == ["anna"]
         second.line_starting("sent to")
         assert "the data of sums is trained on again" in second.words()
+        # She enters the run, which the owner then resumes at another port.
+        wait_until("Anna to take the run", lambda: "joining the owner's run" in anna.words())
         second.process.send_signal(signal.SIGINT)
         assert second.process.wait(PATIENCE_S) == 130
         until_exported(owner.train(*words))

@@ -13,6 +13,7 @@ from rich.filesize import decimal
 
 from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import RunFiles, base_files, listed
+from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.rendezvous import Answer
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.record import SetAside
@@ -42,10 +43,10 @@ SHARED_FOLDERS = ("base/", "model/", "tokenizer/")
 
 
 async def leave_if_given_up(node: NodeParts, options: JoinOptions, stop: asyncio.Event) -> None:
-    """Sets the run aside once its owner has stopped it and serves another for this member.
+    """Sets the run aside once the owner has left the address that we know, and serves a run for us.
 
-    It also does so when a final model has been served for `--serve-hours`. In both cases the node
-    returns as soon as the owner serves the run again.
+    That is another run, or this one at a new address. The run is also set aside when a final model
+    has been served for `--serve-hours`. The node returns as soon as the owner offers the run again.
     """
     hours = SERVE_HOURS if options.serve_hours is None else options.serve_hours
     delivers = await asyncio.to_thread(is_undelivered, options.directory)
@@ -68,7 +69,7 @@ async def leave_if_given_up(node: NodeParts, options: JoinOptions, stop: asyncio
                 has_moved_on = await asyncio.to_thread(_has_moved_on, answer, node)
                 num_answers = num_answers + 1 if has_moved_on else 0
                 if num_answers >= ANSWERS_NEEDED:
-                    why = "the owner has stopped this run and started another"
+                    why = "the owner now serves another run, or this one at another address"
                 elif time.time() >= serve_until:
                     why = "this node stops serving the final model until the owner is back"
                 else:
@@ -111,8 +112,10 @@ def _download_bytes(spec: RunSpec, missing: list[RunFile]) -> int:
 
 
 def _has_moved_on(answer: Answer | None, node: NodeParts) -> bool:
-    """Returns whether the owner no longer offers our run, but another that this machine wants."""
-    runs = offered_runs(answer, node.node_dir) if answer else []
-    if any(run.membership_id == node.node_dir.membership_id for run in runs):
+    """Returns whether the owner offers a run that we want, but not ours at the known addresses."""
+    own = node.node_dir
+    runs = offered_runs(answer, own) if answer else []
+    ours = (read_invite(run.invite) for run in runs if run.membership_id == own.membership_id)
+    if any(invite.bootstraps == own.bootstraps for invite in ours):
         return False
-    return wanted_run(runs, node.node_dir, node.control.state.set_aside) is not None
+    return wanted_run(runs, own, node.control.state.set_aside) is not None
