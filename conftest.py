@@ -59,7 +59,8 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> ByFile:
 
 @pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    durations = read_durations()
+    costly = (item.nodeid for item in items if _runs_processes_for_long(item))
+    durations = dict.fromkeys(costly, scheduling.PROCESSES_S) | read_durations()
     if part := config.getoption("part"):
         number, num_parts = _read_part(part)
         chosen = scheduling.split((item.nodeid for item in items), durations, num_parts)[number - 1]
@@ -90,6 +91,11 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     """Lets an empty part pass, since there may be more parts than files."""
     if session.config.getoption("part") and exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
         session.exitstatus = pytest.ExitCode.OK
+
+
+def _runs_processes_for_long(item: pytest.Item) -> bool:
+    marks = {mark.name for mark in item.iter_markers()}
+    return "loopback" in marks and not marks.isdisjoint({"slow", "exhaustive"})
 
 
 def _read_part(part: str) -> tuple[int, int]:

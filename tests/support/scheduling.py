@@ -9,6 +9,8 @@ from dataclasses import dataclass
 
 QUICK_S = 0.05
 """The mean time of the tests that are too quick to have a stored duration."""
+PROCESSES_S = 30.0
+"""The assumed time of a slow test with real processes, until its duration is stored."""
 
 
 @dataclass(frozen=True, slots=True)
