@@ -10,7 +10,7 @@ import pytest
 from browser import opened, required_browser
 from playwright.sync_api import Page, expect
 
-from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, PagedDaemon
+from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, PagedDaemon, wait_until
 from benchmarks.harness.launchers import Executed
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
@@ -125,6 +125,8 @@ def test_a_friend_who_resumes_after_the_end_keeps_her_curve_and_gets_a_hint(run:
     first_point = run.anna.get()["loss_curve"][0]
     run.annas_tab.get_by_role("button", name="Pause until I resume").click()
     expect(run.annas_tab.locator("#state")).to_have_text("Paused")
+    # The page says so at once, but until her node has left, it would still hear of the end.
+    wait_until("Anna's node to leave", lambda: not run.anna.network_process())
     run.finish()
     assert run.owner.process.wait(PATIENCE_S) == 0, run.owner.words()
 
