@@ -6,6 +6,7 @@ import pytest
 import tomlkit
 from own_tasks import write_sources
 from tiny_checkpoint import write_checkpoint
+from untimed_rows import LAUNCHER
 
 from benchmarks.harness.daemons import BootstrapProcess, Daemon, NodeProcess, wait_until
 from p2pdiloco.spec.files import sha256_of
@@ -54,7 +55,10 @@ def test_a_step_grows_and_both_members_learn_from_it(tmp_path: Path) -> None:
     started: list[Daemon] = [boot := BootstrapProcess(tmp_path, spec=describe_run(tmp_path))]
     try:
         options = ["--allow-code", sha256_of(tmp_path / "rewards.py")]
-        nodes = [NodeProcess(tmp_path / name, boot.invite, options=options) for name in "ab"]
+        nodes = [
+            NodeProcess(tmp_path / name, boot.invite, options=options, launcher=LAUNCHER)
+            for name in "ab"
+        ]
         started += nodes
         wait_until("both to learn", lambda: all(map(num_learnt, nodes)))
         wait_until("a larger step", lambda: max(map(step_size, nodes)) > SMALLEST_STEP)
