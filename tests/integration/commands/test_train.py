@@ -126,6 +126,7 @@ def test_a_friend_who_stays_holds_the_rows_only_while_the_run_goes_on(tmp_path: 
         assert main(["finish", "--dir", str(peer)]) == 0
         wait_until("the second deletion", lambda: not shards_of(anna.directory))
         assert "Traceback" not in anna.words() and "learner process" not in anna.words()
+        owner.leave()  # A kill would leave its sockets, since the harness does not know of `peer`.
 
 
 def invite_names(status: JsonObject) -> set[str | None]:
