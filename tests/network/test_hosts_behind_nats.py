@@ -33,10 +33,8 @@ pytestmark = [
 ]
 
 NO_RELAY = "it has found no relay"
-PUNCH_PAUSE_S = 25.0
-"""p2pd takes up to 15 s for a try."""
-PUNCH_TRIES = 30
-"""Most come to something at once; on a busy machine both sides seldom dial in the same moment."""
+PUNCH_TRIES = 10
+"""The first usually succeeds. On a busy machine, the two sides may not dial at the same moment."""
 
 
 @pytest.fixture
@@ -107,7 +105,8 @@ def test_two_hosts_behind_nats_become_connected_directly(
     lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Once four peers that they dial have told them their addresses, and in one of some tries."""
-    monkeypatch.setattr(reachability, "PUNCH_PAUSE_S", (PUNCH_PAUSE_S, PUNCH_PAUSE_S))
+    pause_s, _ = reachability.PUNCH_PAUSE_S
+    monkeypatch.setattr(reachability, "PUNCH_PAUSE_S", (pause_s, pause_s))  # It does not grow.
     town, members = lab.public("town"), [lab.public(f"member-{number}") for number in range(3)]
     homes = [lab.behind_nat(name) for name in ("home-a", "home-b")]
 
@@ -118,7 +117,7 @@ def test_two_hosts_behind_nats_become_connected_directly(
             a, b = [await stack.enter_async_context(opened(h, tmp_path, first)) for h in homes]
             for home, other in product((a, b), others):
                 await home.connect(other.peer_id, await other.addresses())
-            async with asyncio.timeout(reachability.PUNCHES_AFTER_S + PUNCH_TRIES * PUNCH_PAUSE_S):
+            async with asyncio.timeout(reachability.PUNCHES_AFTER_S + PUNCH_TRIES * pause_s):
                 while True:
                     await until_both_reach(a, b)
                     if await is_direct(a, b):

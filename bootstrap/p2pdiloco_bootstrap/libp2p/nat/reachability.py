@@ -78,8 +78,12 @@ PUNCHES_AFTER_S = 45.0
 It asks after 15 s, and an unanswered dial takes another 15 s.
 """
 
-PUNCH_PAUSE_S = (45.0, 6 * 3600.0)
-"""The first and longest time until a relayed connection is closed to retry the hole punch."""
+PUNCH_PAUSE_S = (150.0, 6 * 3600.0)
+"""The first and longest time until a relayed connection is closed to retry the hole punch.
+
+A punch takes up to 20 s. If it fails, a Linux NAT may keep the half-open connection for 120 s more,
+and drop the packets of every further punch between the same ports.
+"""
 
 AUTONAT_PROTOCOL = "/libp2p/autonat/1.0.0"
 _DIALED = 0

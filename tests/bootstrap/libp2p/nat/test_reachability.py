@@ -260,6 +260,8 @@ def test_whoever_can_be_dialed_gives_its_reservations_up(monkeypatch: pytest.Mon
 
 
 RELAYED = "/ip4/44.128.1.2/tcp/1/p2p/x/p2p-circuit"
+NAT_MEMORY_S = 140.0
+"""For so long after a failed punch began, a Linux NAT may drop the packets of the next one."""
 
 
 def test_relayed_connections_are_closed_when_holes_can_be_punched(
@@ -299,7 +301,10 @@ def test_a_hole_that_was_not_punched_is_tried_again_ever_more_rarely(
         host.control.add("cyd", None, RELAYED)  # p2pd tries a new one by itself
         await host.it.poll()
         assert host.control.closed == ["ann"]
-        await asyncio.sleep(first_s)
+        await asyncio.sleep(NAT_MEMORY_S)
+        await host.it.poll()
+        assert host.control.closed == ["ann"]
+        await asyncio.sleep(first_s - NAT_MEMORY_S)
         await host.it.poll()
         assert host.control.closed == ["ann", "ann", "cyd"]
         host.control.closed.clear()
