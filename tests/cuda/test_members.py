@@ -48,7 +48,9 @@ def test_a_pause_frees_the_card_and_the_node_resumes_on_it(
     contributes(node)
     assert card.used_bytes()
     assert main(["pause", "--dir", str(node.directory)]) == 0
-    node.until("a pause", lambda status: status["state"] == "paused")
+    # While the node still saves, its status is "paused" too, but has the old learner's steps.
+    status = node.until("a pause", lambda status: status["learner"]["state"] == "stopped")
+    assert status["state"] == "paused"
     wait_until("an empty card", lambda: not card.used_bytes())
     assert main(["resume", "--dir", str(node.directory)]) == 0
     node.until("a step", has_stepped)
