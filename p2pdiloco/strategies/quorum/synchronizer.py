@@ -113,6 +113,9 @@ class Synchronizer:
         """
         node = self.node
         timeout_s = self.timing.stall_timeout_s()
+        if node.config.blocks or node.is_ending:
+            # These rounds wait for everybody, so a silent member keeps one open to its deadline.
+            timeout_s += gather_timeout_s(node)
         others = node.membership.ready(node.now, TIMEOUT_SAMPLE_MAX)
         may_merge = node.is_ready and (node.is_ending or not node.lacks_quorum)
         if node.is_ready:
@@ -136,12 +139,21 @@ class Synchronizer:
             self.give_up(register, "it took too long")
 
     def skip_synchronizer(self, register: QuorumRegister, why: str) -> None:
-        """Moves on to the next attempt, and makes the synchronizer ineligible for a while."""
+        """Moves on to the next attempt, and makes the synchronizer ineligible for a while.
+
+        It thereby loses its other fragments too. Their timeouts start again, so that its
+        successors are not blamed for its delay.
+        """
         node = self.node
-        silent, term, attempt = node.elections.next_term(register)
+        elections = node.elections
+        leaders = [elections.next_term(each).synchronizer for each in node.registers]
+        silent, term, attempt = elections.next_term(register)
         register.fence = max(register.fence, (term, attempt + 1))
         if silent and silent != node.me:
-            node.elections.timed_out.begin(node.keyring.member_of(silent), node.now)
+            elections.timed_out.begin(node.keyring.member_of(silent), node.now)
+        for each, leader in zip(node.registers, leaders, strict=True):
+            if each.due_since is not None and elections.next_term(each).synchronizer != leader:
+                each.due_since = node.now
         if silent:
             node.note(f"{why}; {short_id(silent)} is passed over in term {term}")
 

@@ -594,6 +594,22 @@ def test_a_synchronizer_that_never_closes_its_rounds_is_passed_over() -> None:
     assert f"fragment 1 has been due for 24 s; {silent} is passed over in term 0" in script.notes
 
 
+@pytest.mark.parametrize("apart_s", [0, 3])
+def test_a_synchronizers_successor_gets_a_whole_timeout(apart_s: int) -> None:
+    """Both fragments have the same synchronizer, and the second is due `apart_s` later."""
+    script = training(B, C, D)
+    state = script.node.state
+    for register in state.registers:
+        while state.elections.next_term(register).synchronizer != B:
+            register.fence = (0, register.fence[1] + 1)
+    for second in range(40):
+        script.now += 1.0
+        script.beat(B, C, D, local_steps=(H, H if second >= apart_s else 0))
+    passed_over = [note for note in script.notes if "is passed over" in note]
+    assert passed_over == [f"fragment 0 has been due for 24 s; {B} is passed over in term 0"]
+    assert state.elections.is_eligible(C) and state.elections.is_eligible(D)
+
+
 def test_nobody_is_passed_over_while_nothing_is_due() -> None:
     script = training(B)
     for _ in range(60):
