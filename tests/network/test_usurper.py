@@ -17,6 +17,7 @@ from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, wait_until
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.network.lab import Lab
 from benchmarks.harness.swarm import Swarm
+from p2pdiloco.protocol.ending import STRAGGLERS_S
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -92,7 +93,8 @@ class Run(Swarm):
 
     def judge_end(self) -> None:
         """Counts none of the tokens that Dora has had merged since it began to attack."""
-        ends = [node.until("the end", has_ended) for node in (*self.honest, self.first)]
+        timeout_s = PATIENCE_S + STRAGGLERS_S  # The end waits for Dora, who never confirms it.
+        ends = [node.until("the end", has_ended, timeout_s) for node in (*self.honest, self.first)]
         ledgers = [end["tokens"] for end in ends[:-1]]
         assert len({tuple(f["digest"] for f in end["fragments"]) for end in ends}) == 1
         assert all(ledger["adds_up"] for ledger in ledgers)
