@@ -100,12 +100,20 @@ def test_a_process_and_its_children_go_on_when_the_reader_is_gone(held: Held) ->
 
 
 @on_terminal
-def test_the_oldest_lines_are_dropped_and_counted(held: Held) -> None:
-    assert held.run("for i in range(3000): print(f'{i:01000}')") == 0
+@pytest.mark.parametrize("is_thread_late", [False, True])
+def test_the_oldest_lines_are_dropped_and_counted(held: Held, is_thread_late: bool) -> None:
+    """The queue's thread takes its first lines before the queue overflows, or only afterwards."""
+    stopping = "output._stop()\n" if is_thread_late else ""
+    assert held.run(stopping + "for i in range(3000): print(f'{i:01000}')") == 0
     text = held.release()
-    before, count, after = re.split(r"p2pdiloco: (\d+) lines were dropped here: .*", text)[-3:]
-    kept = list(map(int, after.split()))
-    assert kept == list(range(int(before.split()[-1]) + 1 + int(count), 3000))
+    num_lines = 0
+    for line in filter(None, text.splitlines()):
+        if dropped := re.match(r"p2pdiloco: (\d+) lines? w\w+ dropped here: ", line):
+            num_lines += int(dropped[1])
+        else:
+            assert int(line) == num_lines
+            num_lines += 1
+    assert num_lines == 3000 and text.endswith("2999\n")
     assert 0.99 * QUEUE_BYTES_MAX < len(text) < 1.01 * QUEUE_BYTES_MAX
 
 
