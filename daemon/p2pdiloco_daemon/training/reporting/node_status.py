@@ -3,6 +3,7 @@
 from dataclasses import asdict, replace
 
 from p2pdiloco.node import Node
+from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.pacing.pacer import NextSync
 from p2pdiloco.planning.gain import GainEstimate
@@ -157,8 +158,8 @@ def _describe_sync(sync: NextSync) -> str:
 
 def _fragment(fragment: FragmentView, replica: Replica, now: float) -> view.Fragment:
     held = replica.state(fragment.index)
-    if held and held.version != fragment.version:
-        held = None  # The state has just been replaced, which the core learns in a moment.
+    if held and _is_just_replaced(held, fragment):
+        held = None
     head = fragment.head
     return view.Fragment(
         index=fragment.index,
@@ -173,6 +174,16 @@ def _fragment(fragment: FragmentView, replica: Replica, now: float) -> view.Frag
         damaged_times=fragment.times_damaged,
         mended_s_ago=None if fragment.mended_at is None else now - fragment.mended_at,
     )
+
+
+def _is_just_replaced(held: FragmentState, fragment: FragmentView) -> bool:
+    """Returns whether the state is a new one, of which the core learns in a moment.
+
+    A catch-up may load the same version of another lineage.
+    """
+    if fragment.is_catching_up and fragment.head:
+        return held.digest != fragment.head.state_digest
+    return held.version != fragment.version
 
 
 def _sync_state(fragment: FragmentView) -> view.FragmentSync:
