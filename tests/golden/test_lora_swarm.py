@@ -31,11 +31,12 @@ from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun
 
 pytestmark = pytest.mark.slow
 
-EXPECTED_LOSS = pytest.approx(3.417, abs=0.02)
-"""The bound has two sides, because a fault such as too large a step can lower the loss of so
-short a run.
+KNOWN_LOSSES = [pytest.approx(loss, abs=0.02) for loss in (3.398, 3.421)]
+"""One for each seed. The bound has two sides, because a fault such as too large a step can lower
+the loss of so short a run.
 
-Other orders of synchronizers move the loss by less than 0.01, and the faults below by over 0.05.
+Another processor's rounding moves the loss by up to 0.006, another order of synchronizers by up
+to 0.03, and the faults below by over 0.05.
 """
 
 NUM_CHATS = 200
@@ -61,7 +62,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> SampleRun:
     return SampleRun(build_run(Inputs(draft, folder), directory, is_kept=False).spec, directory)
 
 
-def final_loss(run: SampleRun, seed: int = 0) -> float:
+def final_loss(run: SampleRun, seed: int) -> float:
     """Trains the swarm to its end, and returns the loss of its export on unseen chats."""
     assert run.spec.genesis
     payload_scale = REAL_VALUES / run.spec.genesis.num_parameters
@@ -82,9 +83,9 @@ def final_loss(run: SampleRun, seed: int = 0) -> float:
 
 
 @pytest.mark.essential
-@pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.parametrize("seed", seeds(len(KNOWN_LOSSES), quick=1))
 def test_the_swarm_reaches_its_known_loss(run: SampleRun, seed: int) -> None:
-    assert final_loss(run, seed) == EXPECTED_LOSS
+    assert final_loss(run, seed) == KNOWN_LOSSES[seed]
 
 
 @pytest.mark.exhaustive
@@ -95,7 +96,7 @@ def test_an_outer_step_of_the_wrong_size_misses_that_loss(run: SampleRun, factor
         write_outer_step(anchor, momentum, delta, scaled, out)
 
     with patch.object(replica, "write_outer_step", wrong_step):
-        assert final_loss(run) != EXPECTED_LOSS
+        assert final_loss(run, seed=0) != KNOWN_LOSSES[0]
 
 
 @pytest.mark.exhaustive
@@ -106,4 +107,4 @@ def test_a_merge_of_only_one_contribution_misses_that_loss(run: SampleRun) -> No
         return merge_payload(deltas[:1], weights[:1], *settings)
 
     with patch.object(robust_merge, "merge_payload", merge_first):
-        assert final_loss(run) != EXPECTED_LOSS
+        assert final_loss(run, seed=0) != KNOWN_LOSSES[0]
