@@ -50,7 +50,7 @@ class Export(BaseModel, frozen=True):
     """Relative to the sample."""
     options: str
     digests: dict[str, str]
-    """The result of `weight_digests`."""
+    """The result of `weight_digests`, for an export under `portable_rounding`."""
 
     def arguments(self, root: Path, out: Path) -> list[str]:
         source = ["--from", str(root / self.directory)]

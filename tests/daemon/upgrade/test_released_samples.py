@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
+from portable_rounding import portable_rounding
 from released_samples import read_sample, restore_sample, stored_samples, weight_digests
 
 from p2pdiloco_daemon.cli.main import main
@@ -35,7 +36,8 @@ def test_export_writes_the_weights_that_the_release_wrote(
 ) -> None:
     root, out = tmp_path / "sample", tmp_path / "model"
     export = restore_sample(SAMPLES[name], root).exports[number]
-    assert main(export.arguments(root, out)) == 0
+    with portable_rounding():
+        assert main(export.arguments(root, out)) == 0
     assert export.digests and weight_digests(out) == export.digests
 
 
