@@ -265,6 +265,11 @@ class CoreState:
         return self.awaits_start or self.is_ending
 
     @property
+    def stops_learner(self) -> bool:
+        """Whether the learner begins no further update, because it rests or the run is ending."""
+        return self.learner.is_resting or self.is_ending
+
+    @property
     def heads(self) -> tuple[Head, ...]:
         return tuple(head_of(register.chain) for register in self.registers)
 

@@ -77,7 +77,7 @@ class LearnerView:
     is_resting: bool = False
     """Whether the learner waits for a merge, having trained its share or ended its loop."""
     busy_until: float = float("-inf")
-    """The expected end of the update that was under way when the learner was told to rest."""
+    """The expected end of the update that was under way when the learner was told to stop."""
     evaluating_since: float | None = None
     """When the learner's current evaluation began, or None if it is not evaluating."""
     excused_until: float = float("-inf")

@@ -41,6 +41,7 @@ class Allowance:
         self._num_tokens = 0
         """The tokens that the current learner process has trained."""
         self._limit: int | None = None
+        self._was_stopped = False
         self._rest = (-1, 0.0)
         """The run's merged tokens when the learner last began to rest, and the time of that."""
 
@@ -62,8 +63,9 @@ class Allowance:
         learner = node.learner
         was_resting = node.learner.is_resting
         learner.is_resting = (left == 0 or learner.at_loop_end is not None) and not node.is_ending
-        if learner.is_resting and not was_resting and learner.stepped_at < node.now:
+        if node.stops_learner and not self._was_stopped and learner.stepped_at < node.now:
             learner.busy_until = learner.stepped_at + pace.update_s(node)
+        self._was_stopped = node.stops_learner
         if learner.is_resting or was_resting:
             learner.stepped_at = node.now
         return learner.is_resting != was_resting

@@ -253,8 +253,7 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
     if register.installed != offer.round.version - 1:
         return
     resume_for_last_step(node)
-    has_stopped = node.is_ending or node.learner.is_resting
-    if has_stopped and not (register.steps or _lacks_last_step(node, register)):
+    if node.stops_learner and not (register.steps or _lacks_last_step(node, register)):
         failed(node, events.ContributionFailed(offer.round, DeclineReason.NO_NEW_STEP))
         return
     offer.preparing = True
@@ -262,7 +261,7 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
     is_dense = offer.is_dense and last_merge.is_dense(node, register)
     density = planner.density(node, register.index, is_dense=is_dense)
     # A slow learner in the middle of an update offers its last snapshot.
-    at_once = node.stragglers.is_slow and node.stragglers.is_in_update
+    at_once = node.stragglers.is_slow and (node.stragglers.is_in_update or node.takes_last_step)
     node.do(PrepareContribution(offer.round, node.config.blocks, at_once, density))
 
 

@@ -51,10 +51,10 @@ class StragglerPolicy:
 
     @property
     def is_in_update(self) -> bool:
-        """Whether the learner is in an update. One that was told to rest finishes it first."""
+        """Whether the learner is in an update. One that was told to stop finishes it first."""
         learner = self.node.learner
         is_finishing = self.node.now < learner.busy_until and not learner.at_loop_end
-        return not learner.is_resting or is_finishing
+        return not self.node.stops_learner or is_finishing
 
     def hold_answer_until(self) -> float | None:
         """Returns until when a slow learner holds back its answer, or None to answer at once.
@@ -63,7 +63,7 @@ class StragglerPolicy:
         learners anyway. At the returned time it answers, whether or not the update has ended.
         """
         node = self.node
-        if not node.plan or node.is_ending or node.learner.is_resting:
+        if not node.plan or node.stops_learner:
             return None
         ends_at = node.learner.stepped_at + pace.update_s(node)
         is_in_time = node.now < ends_at <= node.now + node.plan.lead_steps * node.plan.pace_s
@@ -78,7 +78,7 @@ class StragglerPolicy:
         node = self.node
         if node.config.mixes_below_quorum or not self.is_slow:
             return False
-        if not node.plan or node.is_ending or node.learner.is_resting:
+        if not node.plan or node.stops_learner:
             return False
         if register.has_skipped_install or register.offer or register.offered_for:
             return False
