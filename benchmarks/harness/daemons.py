@@ -181,7 +181,7 @@ class Daemon:
         return self._child("p2pdiloco_daemon.training.rl.worker.process") or self.learner()
 
     def _child(self, word: str) -> psutil.Process | None:
-        return next((c for c in self.children() if is_running(c) and _runs(c, word)), None)
+        return next((c for c in self.children() if is_running(c) and word in words_of(c)), None)
 
     def kill(self) -> None:
         """Sends SIGKILL to the daemon alone."""
@@ -322,6 +322,14 @@ def is_running(process: psutil.Process) -> bool:
     with contextlib.suppress(psutil.NoSuchProcess):
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     return False
+
+
+def words_of(process: psutil.Process) -> list[str]:
+    """Returns a process's name and the words of its command line, or none if it has ended."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        # A forked process has its whole command line in the first argument.
+        return [process.name(), *" ".join(process.cmdline()).split()]
+    return []
 
 
 _RUNS: dict[tuple[object, ...], dict[Path, bytes]] = {}
@@ -465,10 +473,3 @@ class NodeProcess(PagedDaemon):
 
     def sockets(self) -> list[Path]:
         return [path for path in self.directory.iterdir() if path.is_socket()]
-
-
-def _runs(process: psutil.Process, word: str) -> bool:
-    with contextlib.suppress(psutil.NoSuchProcess):
-        # A forked process has its whole command line in the first argument.
-        return word in (process.name(), *" ".join(process.cmdline()).split())
-    return False

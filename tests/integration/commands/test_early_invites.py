@@ -19,6 +19,7 @@ from benchmarks.harness.daemons import (
     free_port,
     is_running,
     wait_until,
+    words_of,
 )
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
@@ -54,7 +55,7 @@ class Tries:
             assert owner.is_alive and time.monotonic() < deadline, owner.words()
             time.sleep(0.01)
         running = filter(psutil.Process.is_running, owner.children())
-        [check] = [each for each in running if DRAFT_CHECK.module in " ".join(each.cmdline())]
+        [check] = [each for each in running if DRAFT_CHECK.module in words_of(each)]
         check.suspend()
         return check
 

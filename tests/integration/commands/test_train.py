@@ -23,6 +23,7 @@ from benchmarks.harness.daemons import (
     PagedDaemon,
     free_port,
     wait_until,
+    words_of,
 )
 from p2pdiloco_bootstrap.membership.invite import PREFIX, read_invite
 from p2pdiloco_daemon.cli.main import main
@@ -258,7 +259,7 @@ def test_a_pause_or_a_crash_stops_only_the_owners_learner(tmp_path: Path) -> Non
 
     def learners() -> list[psutil.Process]:
         children = owner.daemon().children()
-        return [each for each in children if "learner" in " ".join(each.cmdline())]
+        return [each for each in children if "learner" in " ".join(words_of(each))]
 
     with ExitStack() as stack:
         words = command(tmp_path, "--epochs", "1000", "--serve")

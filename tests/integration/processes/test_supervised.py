@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from benchmarks.harness.daemons import PATIENCE_S, is_running, wait_until
+from benchmarks.harness.daemons import PATIENCE_S, is_running, wait_until, words_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.system.processes.command import cli_command
@@ -80,9 +80,7 @@ def test_a_second_bootstrap_peer_on_one_directory_is_refused(
         text=True,
         timeout=PATIENCE_S,
     )
-    (first,) = (
-        child for child in supervisor.children() if "bootstrap" in " ".join(child.cmdline())
-    )
+    (first,) = (child for child in supervisor.children() if "bootstrap" in words_of(child))
     assert second.returncode == 2
     assert f"in use by another p2pdiloco daemon (process {first.pid})" in second.stderr
     assert first.is_running()
@@ -92,7 +90,7 @@ def test_a_killed_supervisor_is_followed_in_good_order(
     root: Path, supervisor: psutil.Popen
 ) -> None:
     family = supervisor.children(recursive=True)
-    assert {process.name() for process in family} >= {"p2pd"}
+    assert any("p2pd" in words_of(process) for process in family)
     supervisor.kill()
     wait_until("all to leave", lambda: not any(is_running(process) for process in family))
     assert not [path for path in (root / "first").iterdir() if path.is_socket()]
