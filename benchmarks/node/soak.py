@@ -31,7 +31,7 @@ from unittest.mock import patch
 
 import psutil
 
-from benchmarks.harness.daemons import PagedDaemon
+from benchmarks.harness.daemons import PagedDaemon, words_of
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.network.lab import open_lab
 from benchmarks.harness.network.stand_in_relay import running_stand_in
@@ -184,7 +184,7 @@ def usages(daemon: PagedDaemon) -> Iterator[Usage]:
 
 
 def _kind_of(child: psutil.Process) -> str:
-    words = (child.name(), *" ".join(child.cmdline()).split())
+    words = words_of(child)
     return next((kind for word, kind in CHILDREN.items() if word in words), "other")
 
 

@@ -7,7 +7,7 @@ import re
 import signal
 import subprocess
 import urllib.request
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 import psutil
@@ -135,11 +135,8 @@ def invite_names(status: JsonObject) -> set[str | None]:
 
 
 def command_lines_below(owner: PagedDaemon) -> str:
-    words = []
-    for child in owner.daemon().children(recursive=True):
-        with suppress(psutil.NoSuchProcess):
-            words += child.cmdline()
-    return " ".join(words)
+    children = owner.daemon().children(recursive=True)
+    return " ".join(word for child in children for word in words_of(child))
 
 
 def serving_with_a_friend(stack: ExitStack, folder: Path, *more: str) -> PagedDaemon:
