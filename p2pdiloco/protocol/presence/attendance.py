@@ -18,7 +18,8 @@ one wait.
 
 The head start is one epoch of the present members' data; see `Attendance._head_start`. When a
 newcomer announces its data, the roster moves the end back by the head start, so that the learning
-rates have not yet decayed when that data is trained on.
+rates have not yet decayed when that data is trained on. The wait for a newcomer lasts until that
+roster arrives, because the run could otherwise reach its old end first.
 
 `Attendance` keeps the waits on every node, and the bootstrap peer calls `next_roster`.
 """
@@ -76,6 +77,10 @@ class Attendance:
         self.absent: list[RosterEntry] = []
         """The expected members that cannot train now, whether or not they are waited for."""
         self.awaited: list[RosterEntry] = []
+        """Those of them for whom the run puts off its end."""
+        self._uncounted: list[RosterEntry] = []
+        """The present members whose announced data the roster does not count yet."""
+        self._awaited_counts: list[RosterEntry] = []
         """Those of them for whom the run puts off its end."""
         self.invite_names: Mapping[str, str] = {}
         """At the bootstrap peer: the name that the owner gave to each invite."""
@@ -153,7 +158,7 @@ class Attendance:
 
     def _count_time(self, expected: Collection[RosterEntry], elapsed_s: float) -> None:
         left_s = {each.invite: self._left_s.get(each.invite, WAIT_MAX_S) for each in expected}
-        for entry in self.awaited:
+        for entry in (*self.awaited, *self._awaited_counts):
             if entry.invite in left_s:
                 left_s[entry.invite] = max(0.0, left_s[entry.invite] - elapsed_s / _stretch(entry))
         for invite in left_s.keys() & self._merged:
@@ -166,12 +171,15 @@ class Attendance:
     def _find_absent(self, expected: Collection[RosterEntry], present: set[str]) -> None:
         node = self._node
         self.absent = [each for each in expected if each.invite not in present]
+        unsized = [each for each in expected if each.invite in present and not each.size]
+        announced = _announced_sizes(node) if unsized else {}
+        self._uncounted = [each for each in unsized if each.invite in announced]
         heads = [r.chain.head for r in node.registers if r.chain and r.chain.head]
         for peer in (node.me, *node.ready_peers):
             # Gossip has no merge records, so there it is enough to be present.
             if node.config.gossip or any(head.tokens_of(peer) for head in heads):
                 self._merged.add(node.keyring.invite_of(peer))
-        self._merged &= present
+        self._merged &= present - {each.invite for each in self._uncounted}
         self._joined = {each.invite for each in expected if each.size}
 
     def _decide(self) -> None:
@@ -184,7 +192,13 @@ class Attendance:
         node.wait.left_s = self._announced_waits(left_s)
         before = self.awaited, bool(node.wait.reason)
         self.awaited = [each for each in missed if left_s.get(each.invite)]
-        node.wait.head_start = self._head_start() if self.awaited else None
+        self._awaited_counts = [
+            each
+            for each in self._uncounted
+            if may_wait and not self._is_excused(each) and self._time_for(each)
+        ]
+        is_waiting = self.awaited or self._awaited_counts
+        node.wait.head_start = self._head_start() if is_waiting else None
         must_rest = node.wait.head_start is not None and self._tokens_merged >= node.wait.head_start
         node.wait.reason = self._reason() if must_rest else ""
         if (self.awaited, must_rest) != before and could_train:
@@ -245,11 +259,17 @@ class Attendance:
         return f"the run continues {outcome}"
 
     def _reason(self) -> str:
-        longest_s = max(self._left_s[each.invite] * _stretch(each) for each in self.awaited)
+        entries = self.awaited or self._awaited_counts
+        longest_s = max(self._left_s[each.invite] * _stretch(each) for each in entries)
         minutes = math.ceil(longest_s / 60)
         whose = "" if self._node.config.is_owner else "The owner's "
+        if not self.awaited:
+            return (
+                f"Waiting up to {minutes} min for the owner's machine to count the data of "
+                f"{self.names(entries)}. {whose}`p2pdiloco start` continues at once."
+            )
         return (
-            f"Waiting up to {minutes} min for {self.names(self.awaited)}, whose data the model "
+            f"Waiting up to {minutes} min for {self.names(entries)}, whose data the model "
             f"would lack. {whose}`p2pdiloco start` continues without them."
         )
 

@@ -186,6 +186,35 @@ def test_a_late_friend_gets_high_rates_and_her_part_of_all_epochs() -> None:
     assert merged == pytest.approx(her_part, rel=0.1)
 
 
+@pytest.mark.parametrize("owner_trains", [False, True])
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_run_does_not_end_before_the_roster_counts_a_newcomers_data(
+    owner_trains: bool, has_waited: bool
+) -> None:
+    friends = Friends(num_present=1, epochs=1, owner_trains=owner_trains, signs_at_once=False)
+    world = friends.world
+    friends.invited.pop()
+    friends.run(3)
+    if has_waited:
+        friends.run_until_waiting()
+    friends.start(friends.members[1])
+    world.run(world.now + WAIT_S / 2)  # No roster is signed meanwhile.
+    assert not any(each.node.state.is_ending for each in world.up)
+    assert "to count the data of" in friends.members[1].node.state.wait.reason
+    friends.finish()
+    assert friends.tokens_merged >= 2 * TOKENS
+
+
+def test_a_roster_that_never_comes_is_waited_for_no_longer_than_a_member() -> None:
+    friends = Friends(num_present=1, epochs=1, owner_trains=True, signs_at_once=False)
+    world = friends.world
+    friends.invited.pop()
+    friends.run(3)
+    friends.start(friends.members[1])
+    world.run(world.now + 2 * WAIT_S)
+    assert all(each.node.ending.is_finished for each in world.up)
+
+
 def test_a_friend_that_fails_before_its_first_step_holds_back_nobody() -> None:
     friends = Friends(num_present=0)
     first, second, _ = friends.members
