@@ -67,6 +67,7 @@ def test_everybody_learns_a_result_and_nothing_else(
     assert float(after) < float(before) and "first score" not in anna.words()
     assert (f"{before} -> {after}" in owner.words()) != hides
     assert ("has not shared a result" in owner.words()) == hides
+    assert not re.search("the results of .*owner", owner.words()), "its list of members was stale"
     assert re.search(r"owner \S+ +held-out loss \d.* 30 examples", owner.words())
 
     assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0

@@ -223,6 +223,8 @@ async def _attend(
     unless they were `printed` before the run was signed.
     """
     members = MembersWriter(peer, observer)
+    if observer:
+        observer.conclusion.refresh_members = members.write
     orders = OrderWatcher(peer, observer)
     audience = printed.audience if printed else await addresses.first_audience()
     invites = printed.invites if printed else await addresses.invites(audience)

@@ -46,6 +46,8 @@ class Conclusion:
         """Where `train` has exported the model of the present end. `train` sets it."""
         self.after_result: Callable[[], None] = lambda: None
         """Is called whenever the owner has been told a result, so that warnings can follow it."""
+        self.refresh_members: Callable[[], Awaitable[None]] | None = None
+        """Brings the registry of members up to date, which otherwise happens only periodically."""
         self.results: MemberResults | None = None
         """The members' results, in a run on own data."""
         self.own_result: OwnResult | None = None
@@ -218,6 +220,8 @@ class Conclusion:
         """Waits for the results on own data, of this node and of the members."""
         if self.own_result:
             await first_of(self.own_result.until_evaluated(), self.until_skipping())
+        if self.refresh_members:
+            await self.refresh_members()
         await results.wait(self._say, self.is_skipping)
         self._own_general = await asyncio.to_thread(read_general, self._peer.options.directory)
 

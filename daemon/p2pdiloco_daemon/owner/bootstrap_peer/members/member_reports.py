@@ -49,17 +49,9 @@ _LAST_STAGES = [stage.words for stage in MemberStage if stage.is_last]
 WAIT_S = 3 * OWN_RESULT_S_MAX
 """The longest wait for results. It covers two models, and an estimate that was too low."""
 
-_AWAITED = [
-    stage.words
-    for stage in (
-        MemberStage.READY,
-        MemberStage.TRAINING,
-        MemberStage.IDLE,
-        MemberStage.FINISHING,
-        MemberStage.EVALUATING,
-    )
-]
-"""The stages of a member that is about to report. Its stage may lag behind the run's end."""
+_AWAITED = [stage.words for stage in MemberStage if not stage.is_last]
+"""The stages after which a member reports again. Its newest report can be seconds old, so even one
+that is still loading the model may have trained since."""
 
 logger = logging.getLogger(__name__)
 

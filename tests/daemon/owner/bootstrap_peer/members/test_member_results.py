@@ -79,13 +79,10 @@ def test_a_score_is_a_plain_number(loss: str) -> None:
         Scores.model_validate_json(f'{{"loss": {loss}}}')
 
 
-@pytest.mark.parametrize(
-    ("stage", "wait_s"),
-    [(MemberStage.EVALUATING, WAIT_S), (MemberStage.FINISHED, 0), (MemberStage.PAUSED, 0)],
-)
-def test_only_a_member_that_evaluates_is_awaited_and_not_for_ever(
-    stage: MemberStage, wait_s: float
-) -> None:
+@pytest.mark.parametrize("stage", MemberStage)
+def test_a_member_is_awaited_until_its_last_report_and_not_for_ever(stage: MemberStage) -> None:
+    is_last = stage in (MemberStage.FINISHED, MemberStage.PAUSED, MemberStage.STOPPED)
+    wait_s = 0 if is_last else WAIT_S
     said: list[str] = []
 
     async def waited_s() -> float:
